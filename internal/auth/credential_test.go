@@ -13,11 +13,11 @@ import (
 	"github.com/pullonce/pullonce/internal/auth"
 )
 
-func TestCredentialsAreReadStrictly(t *testing.T) {
+func TestParseCredential(t *testing.T) {
 	for text, want := range map[string]auth.Credential{
 		"Basic dXNlcjpwYXNz":     "Basic dXNlcjpwYXNz",
 		"basic   dXNlcjpwYXNz":   "Basic dXNlcjpwYXNz",
-		"BASIC Og==":             "Basic Og==", // neither user nor password
+		"BASIC Og==":             "Basic Og==", // empty user name and password
 		"Bearer a.b-c_d~e+f/g==": "Bearer a.b-c_d~e+f/g==",
 		"bEARER x":               "Bearer x",
 	} {
@@ -25,6 +25,7 @@ func TestCredentialsAreReadStrictly(t *testing.T) {
 			t.Errorf("ParseCredential(%q) = %q, %v; want %q", text, string(got), err, string(want))
 		}
 	}
+
 	for text, want := range map[string]error{
 		"":                       auth.ErrMalformed,
 		" ":                      auth.ErrMalformed,
@@ -53,54 +54,59 @@ func TestCredentialsAreReadStrictly(t *testing.T) {
 	}
 }
 
-// A credential gets into no log, message or file, however a caller is written out.
-func TestACredentialDoesNotShowItself(t *testing.T) {
+// A credential must not appear in the output when a Caller is logged, formatted or encoded as JSON.
+func TestCredentialIsRedacted(t *testing.T) {
 	const secret = "dXNlcjpwYXNz"
 	c := auth.Caller{Authorization: "Basic " + secret}
+
 	var out bytes.Buffer
 	for _, log := range []*slog.Logger{
 		slog.New(slog.NewTextHandler(&out, nil)), slog.New(slog.NewJSONHandler(&out, nil)),
 	} {
 		log.Info("x", slog.Any("caller", c), slog.Any("authorization", c.Authorization))
 	}
+
 	raw, err := json.Marshal(c)
 	if err != nil {
 		t.Fatal(err)
 	}
 	fmt.Fprintf(&out, "%s %v %+v %#v %s %q", raw, c, c, c, c.Authorization, c.Authorization)
 	fmt.Fprint(&out, auth.WithCaller(context.Background(), c))
+
 	if strings.Contains(out.String(), secret) {
-		t.Errorf("a credential is written out: %s", &out)
+		t.Errorf("output contains the credential: %s", &out)
 	}
 }
 
-func TestWithoutAClientTheCallerIsTheNodeItself(t *testing.T) {
+func TestCallerOfDefaultsToLocalCaller(t *testing.T) {
 	if c := auth.CallerOf(t.Context()); c != (auth.Caller{Local: true}) {
-		t.Errorf("CallerOf without a caller = %+v; want nobody, over loopback", c)
+		t.Errorf("CallerOf(empty context) = %+v; want an anonymous local caller", c)
 	}
+
 	want := auth.Caller{Authorization: "Bearer a", UsesFarmName: true}
 	if c := auth.CallerOf(auth.WithCaller(t.Context(), want)); c != want {
 		t.Errorf("CallerOf = %+v; want %+v", c, want)
 	}
 }
 
-func TestKeysAreOfOneCredentialAndOneSecret(t *testing.T) {
-	one, other := auth.NewSecret(), auth.NewSecret()
+func TestKeyOfDependsOnCredentialAndSecret(t *testing.T) {
+	secret, other := auth.NewSecret(), auth.NewSecret()
 	long := auth.Credential("Bearer " + strings.Repeat("a", 1000))
-	if one.KeyOf(long) != one.KeyOf("Bearer "+auth.Credential(strings.Repeat("a", 1000))) {
-		t.Error("equal credentials have two keys")
+	if secret.KeyOf(long) != secret.KeyOf("Bearer "+auth.Credential(strings.Repeat("a", 1000))) {
+		t.Error("KeyOf() returned different keys for equal credentials")
 	}
+
 	seen := map[auth.Key]auth.Credential{}
 	for _, c := range []auth.Credential{
 		"", "Bearer a", "Bearer b", long, long + "a", long[:256], long[:512], long[:511],
 	} {
-		k := one.KeyOf(c)
+		k := secret.KeyOf(c)
 		if before, ok := seen[k]; ok {
-			t.Errorf("%d and %d bytes have one key", len(before), len(c))
+			t.Errorf("KeyOf() returned the same key for different credentials of %d and %d bytes", len(before), len(c))
 		}
 		seen[k] = c
 		if other.KeyOf(c) == k {
-			t.Error("two secrets make one key")
+			t.Error("KeyOf() returned the same key for different secrets")
 		}
 	}
 }
@@ -109,17 +115,21 @@ func FuzzCredential(f *testing.F) {
 	for _, text := range []string{"Basic dXNlcjpwYXNz", "bearer  abc==", "Basic Og==", "Digest a", "", "Bearer é"} {
 		f.Add(text)
 	}
+
 	f.Fuzz(func(t *testing.T, text string) {
 		c, err := auth.ParseCredential(text)
 		if err != nil {
 			if c != "" || !errors.Is(err, auth.ErrMalformed) && !errors.Is(err, auth.ErrScheme) {
-				t.Errorf("ParseCredential(%q) = %q, %v", text, string(c), err)
+				t.Errorf("ParseCredential(%q) = %q, %v; want an empty result and ErrMalformed or ErrScheme",
+					text, string(c), err)
 			}
 			return
 		}
+
 		again, err := auth.ParseCredential(string(c))
 		if err != nil || string(again) != string(c) || len(c) > len(text) {
-			t.Errorf("ParseCredential(%q) = %q, of that %q, %v; want the same", text, string(c), string(again), err)
+			t.Errorf("ParseCredential(%q) = %q, which reparses as %q, %v; want it stable and no longer than the input",
+				text, string(c), string(again), err)
 		}
 	})
 }

@@ -6,7 +6,7 @@ import (
 	"github.com/pullonce/pullonce/internal/auth"
 )
 
-func TestPatternsMatchWholeElementsOfAPath(t *testing.T) {
+func TestPatternMatchesWholePathElements(t *testing.T) {
 	for _, c := range []struct {
 		pattern, path string
 		want          bool
@@ -24,19 +24,21 @@ func TestPatternsMatchWholeElementsOfAPath(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		if got := p.Match(c.path); got != c.want {
 			t.Errorf("ParsePattern(%q).Match(%q) = %v; want %v", c.pattern, c.path, got, c.want)
 		}
 		if p.String() != c.pattern {
-			t.Errorf("ParsePattern(%q).String() = %q", c.pattern, p.String())
+			t.Errorf("ParsePattern(%q).String() = %q; want the original pattern", c.pattern, p.String())
 		}
 	}
+
 	if (auth.Pattern{}).Match("") || (auth.Pattern{}).Match("app") {
-		t.Error("the zero pattern matches")
+		t.Error("Pattern{}.Match() = true; want false")
 	}
 }
 
-func TestWhatIsNoPatternIsRefused(t *testing.T) {
+func TestParsePatternRejectsInvalidInput(t *testing.T) {
 	for _, text := range []string{
 		"", "/", "/*", "team*", "te*m/app", "Team/app", "team/*/app", "team/", "../app", "**",
 	} {

@@ -14,10 +14,12 @@ import (
 
 var app = oci.Repository{Upstream: "docker.io", Path: "library/app"}
 
-func TestAPermissionIsFreshThenStaleThenForgotten(t *testing.T) {
+func TestPermissionsBecomeStaleThenExpire(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		p, k := auth.NewPermissions(10), auth.NewSecret().KeyOf("Bearer a")
+		p := auth.NewPermissions(10)
+		k := auth.NewSecret().KeyOf("Bearer a")
 		p.Grant(k, app, time.Minute, time.Hour)
+
 		for _, at := range []struct {
 			after        time.Duration
 			fresh, known bool
@@ -31,88 +33,105 @@ func TestAPermissionIsFreshThenStaleThenForgotten(t *testing.T) {
 			time.Sleep(at.after)
 			permission, fresh, known := p.Get(k, app)
 			if fresh != at.fresh || known != at.known || known && permission.Err() != nil {
-				t.Errorf("after %v more: Get = %v, fresh %v, known %v; want %v, %v",
+				t.Errorf("Get() after another %v = %v, fresh %v, known %v; want fresh %v, known %v",
 					at.after, permission, fresh, known, at.fresh, at.known)
 			}
 		}
+
 		if p.Len() != 0 {
-			t.Errorf("%d permissions are kept; want none", p.Len())
+			t.Errorf("Len() = %d; want 0", p.Len())
 		}
 	})
 }
 
-func TestARefusalEndsAPermission(t *testing.T) {
+func TestPermissionsDenyReplacesGrant(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		p, k := auth.NewPermissions(10), auth.NewSecret().KeyOf("Bearer a")
+		p := auth.NewPermissions(10)
+		k := auth.NewSecret().KeyOf("Bearer a")
 		p.Grant(k, app, time.Minute, time.Hour)
+
 		p.Deny(k, app, auth.Denied, time.Minute)
 		permission, fresh, known := p.Get(k, app)
 		if !errors.Is(permission.Err(), oci.ErrDenied) || !fresh || !known {
-			t.Errorf("Get after a refusal = %v, %v, %v; want denied, fresh", permission, fresh, known)
+			t.Errorf("Get() after Deny = %v, %v, %v; want Denied, true, true", permission, fresh, known)
 		}
+
 		time.Sleep(time.Minute)
 		if permission, _, known := p.Get(k, app); known {
-			t.Errorf("Get after the refusal has expired = %v; want nothing, nothing stale either", permission)
+			t.Errorf("Get() after the denial expired = %v; want no entry", permission)
 		}
+
 		p.Deny(k, app, auth.NotFound, time.Minute)
 		p.Grant(k, app, time.Minute, 0)
 		if permission, _, _ := p.Get(k, app); permission != auth.Granted {
-			t.Errorf("Get after a new permission = %v; want Granted", permission)
+			t.Errorf("Get() after Grant = %v; want Granted", permission)
 		}
+
 		p.Forget(k, app)
 		if permission, _, known := p.Get(k, app); known || !errors.Is(permission.Err(), oci.ErrUnavailable) {
-			t.Errorf("Get after Forget = %v, known %v; want nothing", permission, known)
+			t.Errorf("Get() after Forget = %v, known %v; want no entry", permission, known)
 		}
 	})
 }
 
-func TestAPermissionIsForOneCredentialAndOneRepository(t *testing.T) {
-	secret, p := auth.NewSecret(), auth.NewPermissions(10)
+func TestPermissionsKeyedByCredentialAndRepo(t *testing.T) {
+	secret := auth.NewSecret()
+	p := auth.NewPermissions(10)
 	p.Grant(secret.KeyOf("Bearer a"), app, time.Minute, 0)
+
 	if _, _, known := p.Get(secret.KeyOf("Bearer b"), app); known {
-		t.Error("another credential has the permission, too")
+		t.Error("Get() found an entry for a different credential; want none")
 	}
+
 	for _, other := range []oci.Repository{
 		{Upstream: "quay.io", Path: app.Path}, {Upstream: app.Upstream, Path: "library/app2"},
 	} {
 		if _, _, known := p.Get(secret.KeyOf("Bearer a"), other); known {
-			t.Errorf("the permission holds for %s, too", other)
+			t.Errorf("Get() found an entry for unrelated repository %s; want none", other)
 		}
 	}
 }
 
-func TestWrongCredentialsPushOutNoPermission(t *testing.T) {
-	secret, p := auth.NewSecret(), auth.NewPermissions(100)
+func TestPermissionsDenialsDoNotEvictGrants(t *testing.T) {
+	secret := auth.NewSecret()
+	p := auth.NewPermissions(100)
 	good := secret.KeyOf("Bearer good")
 	p.Grant(good, app, time.Hour, 0)
+
 	for i := range 100_000 {
 		p.Deny(secret.KeyOf(auth.Credential(fmt.Sprintf("Bearer %d", i))), app, auth.Denied, time.Hour)
 	}
+
 	if permission, fresh, _ := p.Get(good, app); permission != auth.Granted || !fresh {
-		t.Errorf("Get after 100,000 refusals = %v, %v; want it granted", permission, fresh)
+		t.Errorf("Get() after 100,000 denials = %v, fresh %v; want Granted, true", permission, fresh)
 	}
 	if p.Len() > 101 {
-		t.Errorf("%d permissions are kept; want at most 101", p.Len())
+		t.Errorf("Len() = %d; want at most 101", p.Len())
 	}
 }
 
-func TestPermissionsInUseStayLongest(t *testing.T) {
-	secret, p := auth.NewSecret(), auth.NewPermissions(100)
+func TestPermissionsKeepRecentlyUsedEntry(t *testing.T) {
+	secret := auth.NewSecret()
+	p := auth.NewPermissions(100)
 	used := secret.KeyOf("Bearer used")
 	p.Grant(used, app, time.Hour, 0)
+
 	for i := range 10_000 {
 		p.Grant(secret.KeyOf(auth.Credential(fmt.Sprintf("Bearer %d", i))), app, time.Hour, 0)
 		if _, _, known := p.Get(used, app); !known {
-			t.Fatalf("pushed out by the %dth permission that is not used", i)
+			t.Fatalf("grant %d evicted the recently used entry; want it to stay cached", i)
 		}
 	}
+
 	if p.Len() != 100 {
-		t.Errorf("%d permissions are kept; want 100", p.Len())
+		t.Errorf("Len() = %d; want 100", p.Len())
 	}
 }
 
-func TestPermissionsFromManyGoroutines(t *testing.T) {
-	secret, p := auth.NewSecret(), auth.NewPermissions(16)
+func TestPermissionsParallelAccess(t *testing.T) {
+	secret := auth.NewSecret()
+	p := auth.NewPermissions(16)
+
 	var wg sync.WaitGroup
 	for g := range 8 {
 		wg.Go(func() {
@@ -126,31 +145,34 @@ func TestPermissionsFromManyGoroutines(t *testing.T) {
 				case 2:
 					p.Forget(k, app)
 				default:
-					if permission, _, known := p.Get(k, app); known &&
-						permission != auth.Granted && permission != auth.Unauthorized {
-						t.Errorf("Get = %v; want what was set", permission)
+					permission, _, known := p.Get(k, app)
+					if known && permission != auth.Granted && permission != auth.Unauthorized {
+						t.Errorf("Get() = %v; want Granted or Unauthorized", permission)
 					}
 				}
 			}
 		})
 	}
 	wg.Wait()
+
 	if p.Len() > 32 {
-		t.Errorf("%d permissions are kept; want at most 32", p.Len())
+		t.Errorf("Len() = %d; want at most 32", p.Len())
 	}
 }
 
 func BenchmarkPermission(b *testing.B) {
-	secret, p := auth.NewSecret(), auth.NewPermissions(10_000)
-	credential := auth.Credential("Bearer " + string(make([]byte, 1500))) // a token of a common size
+	secret := auth.NewSecret()
+	p := auth.NewPermissions(10_000)
+	credential := auth.Credential("Bearer " + string(make([]byte, 1500))) // typical token size
 	for i := range 10_000 {
 		p.Grant(secret.KeyOf(auth.Credential(fmt.Sprintf("Bearer %d", i))), app, time.Hour, 0)
 	}
 	p.Grant(secret.KeyOf(credential), app, time.Hour, 0)
+
 	b.ReportAllocs()
 	for b.Loop() {
 		if _, fresh, _ := p.Get(secret.KeyOf(credential), app); !fresh {
-			b.Fatal("not remembered")
+			b.Fatal("Get() found no fresh entry; want a cache hit")
 		}
 	}
 }

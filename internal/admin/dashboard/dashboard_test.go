@@ -22,10 +22,11 @@ import (
 
 const token, local = "0123456789abcdef", "127.0.0.1:1"
 
-// A farm has two pinned images, of which one is private, kept and blocked. It counts the queries for its images.
+// farm is a fake farm with two pinned images. One of them is private and also appears in a keep rule and a block.
+// The fake counts calls to List.
 type farm struct {
 	adminserver.Farm
-	lists atomic.Int64
+	listCalls atomic.Int64
 }
 
 func (*farm) NodeStatus() adminapi.NodeStatus { return adminapi.NodeStatus{ID: "a"} }
@@ -46,22 +47,25 @@ func (*farm) Layers(_ context.Context, image oci.Image) (imageapi.Swarm, error) 
 }
 
 func (f *farm) List(context.Context, imageapi.Request) (r imageapi.Result, _ error) {
-	f.lists.Add(1)
+	f.listCalls.Add(1)
 	for _, path := range []string{"team/open", "team/secret"} {
 		name := oci.Image{Repository: oci.Repository{Upstream: oci.DockerHub, Path: path}, Tag: "1"}
-		r.Images, r.Pins = append(r.Images, imageapi.Image{Name: name}), append(r.Pins, imageapi.Pin{Name: name})
+		r.Images = append(r.Images, imageapi.Image{Name: name})
+		r.Pins = append(r.Pins, imageapi.Pin{Name: name})
 	}
+
 	secret := r.Images[1].Name
 	r.KeepRules = []imageapi.Keep{{Name: secret.String()}}
 	r.Blocks = []imageapi.Block{{Reason: "a flaw in " + secret.String()}}
 	return r, nil
 }
 
-// serve returns an admin API with a dashboard, which is closed after a time.
+// serve returns an admin API handler with a dashboard that closes after lifetime.
 func serve(f *farm, lifetime time.Duration) http.Handler {
 	cfg := adminserver.Default()
 	cfg.Token = token
 	api := adminserver.New(cfg, nil, nil, slog.New(slog.DiscardHandler))
+
 	d := dashboard.New(dashboard.Parts{Farm: f, Images: f, IsPublic: func(_ context.Context, i oci.Image) bool {
 		return i.Repository.Path == "team/open"
 	}})
@@ -70,9 +74,10 @@ func serve(f *farm, lifetime time.Duration) http.Handler {
 	return api
 }
 
-// events returns all events for a client that asks for the private image.
+// events requests the event stream for the private image and returns the response when the stream ends.
 func events(api http.Handler, from, authorization string) *httptest.ResponseRecorder {
-	w, r := httptest.NewRecorder(), httptest.NewRequest(http.MethodGet,
+	w := httptest.NewRecorder()
+	r := httptest.NewRequest(http.MethodGet,
 		"http://localhost/v1/events?images=true&image=docker.io/team/secret:1", nil)
 	r.RemoteAddr = from
 	r.Header.Set("Authorization", authorization)
@@ -80,9 +85,10 @@ func events(api http.Handler, from, authorization string) *httptest.ResponseReco
 	return w
 }
 
-func TestEventsNameOnlyImagesThatTheReaderMaySee(t *testing.T) {
+func TestEventsOmitUnauthorizedImages(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		api := serve(&farm{}, time.Second)
+
 		var clients sync.WaitGroup
 		for _, c := range []struct {
 			from, authorization  string
@@ -98,7 +104,7 @@ func TestEventsNameOnlyImagesThatTheReaderMaySee(t *testing.T) {
 				w := events(api, c.from, c.authorization)
 				if body := w.Body.String(); w.Code != c.status ||
 					strings.Count(body, "team/open") != c.open || strings.Count(body, "team/secret") != c.secret {
-					t.Errorf("got %d %s; want %+v", w.Code, body, c)
+					t.Errorf("GET /v1/events = %d %s; want the status and image counts in %+v", w.Code, body, c)
 				}
 			})
 			synctest.Wait()
@@ -107,37 +113,42 @@ func TestEventsNameOnlyImagesThatTheReaderMaySee(t *testing.T) {
 	})
 }
 
-func TestClientsAreLimitedAndShareTheirQueries(t *testing.T) {
+func TestEventsLimitClientsAndShareQueries(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := &farm{}
 		api := serve(f, 25*time.Second)
+
 		var clients sync.WaitGroup
 		for range 32 {
 			clients.Go(func() { events(api, local, "") })
 		}
 		synctest.Wait()
+
 		if w := events(api, local, ""); w.Code != http.StatusServiceUnavailable {
 			t.Errorf("client 33 got status %d; want 503", w.Code)
 		}
+
 		clients.Wait()
-		if got := f.lists.Load(); got != 3 {
-			t.Errorf("images were listed %d times in 25 s; want 3", got)
+		if got := f.listCalls.Load(); got != 3 {
+			t.Errorf("List was called %d times in 25s; want 3", got)
 		}
 	})
 }
 
-func TestClientsThatDisconnectShareTheirQueriesToo(t *testing.T) {
+func TestEventsShareQueriesAfterDisconnect(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := &farm{}
 		api := serve(f, time.Second)
 		ctx, cancel := context.WithCancel(t.Context())
 		cancel()
+
 		for range 5 {
 			api.ServeHTTP(httptest.NewRecorder(),
 				httptest.NewRequestWithContext(ctx, http.MethodGet, "http://localhost/v1/events?images=true", nil))
 		}
-		if got := f.lists.Load(); got != 1 {
-			t.Errorf("images were listed %d times; want once", got)
+
+		if got := f.listCalls.Load(); got != 1 {
+			t.Errorf("List was called %d times; want 1", got)
 		}
 	})
 }

@@ -12,35 +12,41 @@ import (
 	"github.com/pullonce/pullonce/internal/engine/engineconfig"
 )
 
-func TestOutdatedSettingsOfAnUnreachedRegistryNeedSetupFirst(t *testing.T) {
-	unreached := []engineconfig.UnreachableUpstream{{Registry: "quay.io", Fix: "add ca_file", NeedsSetup: true}}
+// If a registry is unreachable and the engine's settings are outdated, the hint starts with the setup command.
+func TestCheckUnreachableAdvisesSetupFirst(t *testing.T) {
+	unreachable := []engineconfig.UnreachableUpstream{{Registry: "quay.io", Fix: "add ca_file", NeedsSetup: true}}
 	docker := engineconfig.Engine{Name: "docker"}
-	got := checkUnreachable(docker, engineconfig.Mirror{Builtin: []string{"quay.io"}}, unreached)[0]
+
+	got := checkUnreachable(docker, engineconfig.Mirror{Builtin: []string{"quay.io"}}, unreachable)[0]
 	if got.Level != Failed || !strings.HasPrefix(got.Hint, "run sudo p2pctl setup docker") {
 		t.Errorf("checkUnreachable = %+v; want a failure that advises setup first", got)
 	}
 }
 
-func TestAnAliasIsAWarningOnlyIfTheEnginePullsByThatName(t *testing.T) {
+// An aliased registry causes a warning only if the engine has images under the upstream's name. Otherwise, it causes
+// a notice.
+func TestCheckRegistriesWarnsIfAliasInUse(t *testing.T) {
 	m := engineconfig.Mirror{
 		Address:   "127.0.0.1:5000",
 		Upstreams: []string{"own.example"},
 		Aliases:   map[string]string{"own.example": "10.0.0.5:5000"},
 	}
-	for _, reach := range []engineconfig.Coverage{engineconfig.BypassesFarm, engineconfig.PublicOnly} {
-		routes := []engineconfig.Route{{Registry: "own.example", Coverage: reach}}
+
+	for _, coverage := range []engineconfig.Coverage{engineconfig.BypassesFarm, engineconfig.PublicOnly} {
+		routes := []engineconfig.Route{{Registry: "own.example", Coverage: coverage}}
 		for _, got := range checkRegistries("docker", m, routes, []string{"10.0.0.5:5000"}) {
 			if got.Level != Notice || !strings.Contains(got.Hint, "as 127.0.0.1:5000/own.example/") {
-				t.Errorf("checkRegistries(%s) has %+v; want a notice with the name to pull", reach, got)
+				t.Errorf("checkRegistries(%s) includes %+v; want a notice with the image name to pull", coverage, got)
 			}
 		}
+
 		if got := checkRegistries("docker", m, routes, []string{"own.example"})[0]; got.Level != Warning {
-			t.Errorf("checkRegistries(%s) with images of own.example = %+v; want a warning", reach, got)
+			t.Errorf("checkRegistries(%s) with images from own.example = %+v; want a warning", coverage, got)
 		}
 	}
 }
 
-// In a cluster, the existing mirror may be Spegel, which must not become an upstream's url.
+// In Kubernetes, the existing mirror may be Spegel, so the hint must not suggest using it as an upstream URL.
 func TestCheckEnginesInPodPointsToGuide(t *testing.T) {
 	existing := httptest.NewServer(http.NotFoundHandler())
 	defer existing.Close()

@@ -9,15 +9,20 @@ import (
 	"github.com/pullonce/pullonce/internal/farm/member"
 )
 
-func TestEachFaultIsNamedAloneWithAHint(t *testing.T) {
+// Each fault must affect only the related checks, and every reported problem must have a hint.
+func TestFarmReportsEachFaultWithHint(t *testing.T) {
 	var (
 		n adminapi.NodeStatus
 		p adminapi.Probes
 		c adminapi.CatalogStatus
 	)
+
 	for want, fault := range map[string]func(){
-		"":                    func() {},
-		"to members failed":   func() { p.Members[0].Error, p.Members[0].UDP = "refused", false },
+		"": func() {},
+		"to members failed": func() {
+			p.Members[0].Error = "refused"
+			p.Members[0].UDP = false
+		},
 		"from members failed": func() { p.Members[0].ReachesBack = false },
 		"gossip failed":       func() { p.Members[0].UDP = false },
 		"clocks warning":      func() { p.Members[0].ClockOffset = -6 },
@@ -29,7 +34,8 @@ func TestEachFaultIsNamedAloneWithAHint(t *testing.T) {
 			n.Upstream.Upstreams = map[string]adminapi.UpstreamStats{"docker.io": {RateLimit: 100, RateRemaining: 9}}
 		},
 		"docker.io failed": func() {
-			p.Upstreams["docker.io"], p.Members[0].Server = "no route", true
+			p.Upstreams["docker.io"] = "no route"
+			p.Members[0].Server = true
 		},
 		"docker.io failed, internet failed": func() { p.Upstreams["docker.io"] = "no route" },
 		"certificate failed": func() {
@@ -47,22 +53,24 @@ func TestEachFaultIsNamedAloneWithAHint(t *testing.T) {
 		c.State = adminapi.CatalogVoter
 		c.Degraded = false
 		fault()
+
 		var got []string
 		for _, r := range doctor.Farm(n, p, c) {
 			if r.Level != doctor.OK {
 				got = append(got, r.Check+" "+string(r.Level))
 			}
 			if (r.Hint == "") != (r.Level == doctor.OK) {
-				t.Errorf("%+v: want a hint exactly for problems", r)
+				t.Errorf("Farm() includes %+v; want a hint if and only if the level is not OK", r)
 			}
 		}
+
 		if strings.Join(got, ", ") != want {
 			t.Errorf("problems = %q; want %q", got, want)
 		}
 	}
 }
 
-func TestTheHintNamesTheCause(t *testing.T) {
+func TestFarmHintsIdentifyCause(t *testing.T) {
 	var n adminapi.NodeStatus
 	n.Addresses.Peer = "127.0.0.1:5947"
 	n.Upstream.Upstreams = map[string]adminapi.UpstreamStats{"blobs.test": {Problem: "requests for blobs fail"}}
@@ -75,10 +83,12 @@ func TestTheHintNamesTheCause(t *testing.T) {
 		},
 		Failing: []string{"failing.test"},
 	}
+
 	hints := map[string]string{}
 	for _, r := range doctor.Farm(n, p, adminapi.CatalogStatus{}) {
 		hints[r.Check] = r.Hint
 	}
+
 	for check, want := range map[string]string{
 		"blobs.test":   "CDN",
 		"failing.test": "status page",
@@ -86,17 +96,17 @@ func TestTheHintNamesTheCause(t *testing.T) {
 		"to members":   "IPv6",
 	} {
 		if !strings.Contains(hints[check], want) {
-			t.Errorf("hint for %s = %q; want %q in it", check, hints[check], want)
+			t.Errorf("hint for %s = %q; want it to contain %q", check, hints[check], want)
 		}
 	}
 }
 
-func TestAServerWithoutSpaceForPushesIsToldTheKey(t *testing.T) {
+func TestFarmWarnsOfNoSpaceForPushes(t *testing.T) {
 	n := adminapi.NodeStatus{Hosted: &adminapi.Hosted{NoSpace: true}}
 	for _, r := range doctor.Farm(n, adminapi.Probes{}, adminapi.CatalogStatus{}) {
 		if r.Check == "disk" && r.Level == doctor.Warning && strings.Contains(r.Hint, "hosted.min_free") {
 			return
 		}
 	}
-	t.Error("no warning about the disk names hosted.min_free")
+	t.Error("Farm() returned no disk warning that mentions hosted.min_free")
 }

@@ -10,35 +10,39 @@ import (
 	"github.com/pullonce/pullonce/internal/imageapi"
 )
 
-func TestInAPodTheReportOfP2pengineDecidesAboutFastStart(t *testing.T) {
+func TestCheckFastStartInPodUsesEngineStatus(t *testing.T) {
 	pod := []engineconfig.Engine{engineconfig.HostsDir(t.TempDir(), "")}
 	if got := checkFastStart(t.Context(), pod, imageapi.EngineStatus{}); len(got) > 0 {
-		t.Errorf("without fast start: %v; want no result", got)
+		t.Errorf("checkFastStart() with fast start off = %v; want no results", got)
 	}
+
 	got := checkFastStart(t.Context(), pod, imageapi.EngineStatus{NoSnapshotter: true})
 	if len(got) != 1 || got[0].Level != Warning {
-		t.Errorf("on a node without the snapshotter: %v; want a warning", got)
+		t.Errorf("checkFastStart() without the snapshotter = %v; want one warning", got)
 	}
+
 	for mountError, want := range map[string]Level{"": OK, "no such device": Warning} {
 		got := checkFastStart(t.Context(), pod, imageapi.EngineStatus{FastStart: true, MountError: mountError})
 		if len(got) != 1 || got[0].Level != want || !strings.Contains(got[0].Text, mountError) {
-			t.Errorf("with the mount error %q: %v; want %s, with that error", mountError, got, want)
+			t.Errorf("checkFastStart() with mount error %q = %v; want level %s and the error text",
+				mountError, got, want)
 		}
 	}
 }
 
-func TestDoctorSaysWhatUserNamespacesCostOnAnOldKernel(t *testing.T) {
+func TestCheckIDMapsWarnsOnOldKernel(t *testing.T) {
 	root := t.TempDir()
 	dir := filepath.Join(root, "proc/sys/kernel")
 	if err := os.MkdirAll(dir, 0o755); err != nil {
 		t.Fatal(err)
 	}
+
 	for kernel, want := range map[string]int{"5.15.0-1": 1, "6.1.0": 0} {
 		if err := os.WriteFile(filepath.Join(dir, "osrelease"), []byte(kernel), 0o644); err != nil {
 			t.Fatal(err)
 		}
 		if got := checkIDMaps(root, imageapi.EngineStatus{Name: "containerd", FastStart: true}); len(got) != want {
-			t.Errorf("with Linux %s: %v; want %d warnings", kernel, got, want)
+			t.Errorf("checkIDMaps() on Linux %s = %v; want %d warnings", kernel, got, want)
 		}
 	}
 }

@@ -15,10 +15,11 @@ func adviceInPod(kind string) string {
 	return Advise(adminapi.NodeStatus{InPod: true}, warningKinds[i].advice)
 }
 
+// Losing quorum does not destroy the catalog, so the advice must not suggest starting with an empty catalog.
 func TestPodAdviceKeepsCatalogWithoutQuorum(t *testing.T) {
 	for _, kind := range []string{adminapi.WarnCatalog, adminapi.WarnQuorum} {
 		if got := adviceInPod(kind); strings.Contains(got, "--empty") {
-			t.Errorf("advice for %s = %q; want no --empty", kind, got)
+			t.Errorf("advice for %s = %q; want no mention of --empty", kind, got)
 		}
 	}
 }
@@ -45,7 +46,7 @@ func TestPodAdviceRecoversServersBeforeRestore(t *testing.T) {
 func TestPodAdviceKeepsImagesPrivate(t *testing.T) {
 	got := adviceInPod(adminapi.WarnPrivate)
 	if !strings.Contains(got, "imagePullSecrets") || strings.Contains(got, "shared") {
-		t.Errorf("advice = %q; want imagePullSecrets instead of shared", got)
+		t.Errorf("advice = %q; want it to mention imagePullSecrets and not the shared setting", got)
 	}
 }
 
@@ -65,6 +66,6 @@ func TestPodAdviceOmitsHostInstructions(t *testing.T) {
 
 func TestOutageAdviceMentionsPrivateImages(t *testing.T) {
 	if got := upstreamAdvice[adminapi.CauseOutage]; !strings.Contains(got, "private images") {
-		t.Errorf("advice = %q; want the exception for private images", got)
+		t.Errorf("outage advice = %q; want it to mention private images", got)
 	}
 }

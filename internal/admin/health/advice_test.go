@@ -12,7 +12,7 @@ import (
 	"github.com/pullonce/pullonce/internal/farm/member"
 )
 
-func TestTheSummarySaysWhatIsWrongAndWhatToDo(t *testing.T) {
+func TestSummaryReportsProblemAndAdvice(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		type node = adminapi.NodeStatus
 		old := time.Now().Add(-25 * time.Hour)
@@ -26,6 +26,7 @@ func TestTheSummarySaysWhatIsWrongAndWhatToDo(t *testing.T) {
 		quota := adminapi.Upstream{
 			Upstreams: map[string]adminapi.UpstreamStats{"docker.io": {RateLimit: 100, RateRemaining: 9}},
 		}
+
 		for _, row := range []struct {
 			b     testMember
 			want  string
@@ -67,23 +68,25 @@ func TestTheSummarySaysWhatIsWrongAndWhatToDo(t *testing.T) {
 			row.b.id = "b"
 			s := assess(testMember{id: "a"}, row.b)
 			if !strings.HasPrefix(s.Summary, row.want) || len(s.Warnings) > 0 && !s.Warnings[0].Since.Equal(row.since) {
-				t.Errorf("summary %q, warnings %#v; want %q since %v", s.Summary, s.Warnings, row.want, row.since)
+				t.Errorf("summary = %q, warnings = %#v; want prefix %q and start time %v",
+					s.Summary, s.Warnings, row.want, row.since)
 			}
 		}
 	})
 }
 
-func TestTheSummaryNamesANodeThatIsStillJoining(t *testing.T) {
+func TestSummaryReportsJoiningNode(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		joining := testMember{id: "b", state: member.Joining}
 		searching := testMember{
 			id:   "b",
 			node: adminapi.NodeStatus{Catalog: &adminapi.NodeCatalog{State: adminapi.CatalogWaiting}},
 		}
+
 		for _, members := range [][]testMember{{joining}, {{id: "a"}, joining}, {searching}} {
 			s := assess(members...)
 			if want := "Node b is still joining"; !strings.HasPrefix(s.Summary, want) || s.Degraded {
-				t.Errorf("summary %q, degraded %v; want %q, false", s.Summary, s.Degraded, want)
+				t.Errorf("summary = %q, degraded = %v; want prefix %q, false", s.Summary, s.Degraded, want)
 			}
 		}
 	})

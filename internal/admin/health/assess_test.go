@@ -12,50 +12,57 @@ import (
 	"github.com/pullonce/pullonce/internal/farm/member"
 )
 
-// testMember is one member of a farm.
+// testMember describes a farm member and the status that it reports.
 type testMember struct {
 	id    string
 	name  string
 	state member.State
-	err   error // the result of the status query, if it failed
+	err   error // non-nil if the status query failed
 	node  adminapi.NodeStatus
 }
 
-// assess returns the assessment of a farm with these members, which are sorted by ID. The first one collects the
-// status.
+// assess returns the assessed status of a farm with the given members, which must be sorted by ID. The first member
+// is the node that collects the status.
 func assess(members ...testMember) *adminapi.FarmStatus {
 	s := &adminapi.FarmStatus{CollectedAt: time.Now(), Self: members[0].id}
 	for _, m := range members {
 		m.state = cmp.Or(m.state, member.Active)
-		m.node.ID, m.node.State = m.id, string(m.state)
+		m.node.ID = m.id
+		m.node.State = string(m.state)
 		m.node.Ring.Hash = cmp.Or(m.node.Ring.Hash, "00000000000000aa")
+
 		status := adminapi.MemberStatus{Member: member.Member{ID: m.id, State: m.state}, Answered: true, Node: &m.node}
 		status.Name = m.name
 		if m.err != nil {
-			status.Answered, status.Node, status.Error = false, nil, m.err.Error()
+			status.Answered = false
+			status.Node = nil
+			status.Error = m.err.Error()
 		}
 		s.Members = append(s.Members, status)
 	}
+
 	health.AssessFarm(s, *s.Members[0].Node, adminapi.MissingHosts{}, false)
 	return s
 }
 
-// sameWarnings reports whether got has the kinds, members and texts of want, each with advice.
+// sameWarnings reports whether got and want match in kind, member and text, and every warning in got has advice.
 func sameWarnings(got, want []adminapi.Warning) bool {
 	return slices.EqualFunc(got, want, func(g, w adminapi.Warning) bool {
 		return g.Kind == w.Kind && g.Member == w.Member && g.Text == w.Text && g.Advice != ""
 	})
 }
 
-func TestAlarmsAndLastingRingDifferencesDegradeTheFarm(t *testing.T) {
+func TestAssessReportsAlarmsAndRingMismatch(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		members := []testMember{{id: "a"}, {id: "b"}, {id: "c"}, {id: "d"}}
 		members[0].node.Ring.Hash = "00000000000000bb"
 		members[1].node.Store.Alarm = "disk full"
-		members[1].node.Alarms = []string{"disk full"} // once is enough
+		members[1].node.Alarms = []string{"disk full"} // this duplicate must not cause a second warning
 		members[2].node.Alarms = []string{"clock is off"}
 		members[3].node.RingDisagreements = []string{"a"}
+
 		s := assess(members...)
+
 		want := []adminapi.Warning{
 			{Kind: adminapi.WarnAlarm, Member: "b", Text: "disk full"},
 			{Kind: adminapi.WarnAlarm, Member: "c", Text: "clock is off"},
@@ -69,27 +76,29 @@ func TestAlarmsAndLastingRingDifferencesDegradeTheFarm(t *testing.T) {
 			t.Errorf("warnings are\n%v\nwant\n%v", s.Warnings, want)
 		}
 		if !s.Degraded || s.Ring.Agree || s.Ring.Hash != "00000000000000aa" {
-			t.Errorf("degraded %v, ring %+v; want true and the ring of most", s.Degraded, s.Ring)
+			t.Errorf("degraded = %v, ring = %+v; want true and the majority's ring hash with Agree = false",
+				s.Degraded, s.Ring)
 		}
 	})
 }
 
-func TestARingThatDiffersAfterARestartRaisesNothing(t *testing.T) {
+// Hash rings differ briefly after a restart. This causes no warning unless a member reports a lasting disagreement.
+func TestAssessIgnoresBriefRingMismatch(t *testing.T) {
 	members := []testMember{{id: "a"}, {id: "b"}, {id: "c"}}
 	members[1].node.Ring.Hash = "00000000000000bb"
 	if s := assess(members...); s.Degraded || len(s.Warnings) > 0 {
-		t.Errorf("degraded %v, warnings %v; want none", s.Degraded, s.Warnings)
+		t.Errorf("degraded = %v, warnings = %v; want false and no warnings", s.Degraded, s.Warnings)
 	}
 }
 
-func TestTheRingOfTheAskingNodeWinsATie(t *testing.T) {
+func TestAssessPrefersLocalRingOnTie(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		for range 20 { // Go iterates over a map in random order
+		for range 20 { // repeat because map iteration order is random
 			members := []testMember{{id: "a"}, {id: "b"}}
 			members[0].node.Ring.Hash = "00000000000000ff"
 			s := assess(members...)
 			if s.Ring.Hash != "00000000000000ff" || s.Ring.Agree {
-				t.Fatalf("ring is %+v; want that of a, with disagreement", s.Ring)
+				t.Fatalf("ring = %+v; want the hash from node a with Agree = false", s.Ring)
 			}
 		}
 	})

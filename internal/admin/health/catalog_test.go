@@ -7,12 +7,12 @@ import (
 	"github.com/pullonce/pullonce/internal/admin/adminapi"
 )
 
-// with returns a member that has been up for so many seconds and reports c and h.
-func with(id string, up int64, c adminapi.NodeCatalog, h adminapi.Hosted) testMember {
+// catalogMember returns a member that has been running for up seconds and reports the given catalog and hosted status.
+func catalogMember(id string, up int64, c adminapi.NodeCatalog, h adminapi.Hosted) testMember {
 	return testMember{id: id, node: adminapi.NodeStatus{UptimeSeconds: up, Catalog: &c, Hosted: &h}}
 }
 
-func texts(s *adminapi.FarmStatus) string {
+func warningTexts(s *adminapi.FarmStatus) string {
 	var out []string
 	for _, w := range s.Warnings {
 		out = append(out, fmt.Sprintf("%s %s: %s", w.Kind, w.Member, w.Text))
@@ -21,98 +21,113 @@ func texts(s *adminapi.FarmStatus) string {
 }
 
 func TestFarmStatusSummarizesHostedContent(t *testing.T) {
-	hosts := adminapi.Hosted{Prefix: "farm.internal", Blobs: 2, Bytes: 10, Uploads: 1, Copies: 3}
+	hosted := adminapi.Hosted{Prefix: "farm.internal", Blobs: 2, Bytes: 10, Uploads: 1, Copies: 3}
 	s := assess(
-		with("a", 100, adminapi.NodeCatalog{State: adminapi.CatalogVoter, ID: "x", Leader: "a", Commit: 9}, hosts),
-		with("b", 100, adminapi.NodeCatalog{State: adminapi.CatalogNonVoter, ID: "x", Leader: "c", Commit: 7}, hosts),
+		catalogMember("a", 100,
+			adminapi.NodeCatalog{State: adminapi.CatalogVoter, ID: "x", Leader: "a", Commit: 9}, hosted),
+		catalogMember("b", 100,
+			adminapi.NodeCatalog{State: adminapi.CatalogNonVoter, ID: "x", Leader: "c", Commit: 7}, hosted),
 		testMember{id: "c"},
 	)
 	if s.Degraded || len(s.Warnings) > 0 {
-		t.Errorf("AssessFarm() warns of %s; want nothing", texts(s))
+		t.Errorf("warnings = %s; want a healthy farm with no warnings", warningTexts(s))
 	}
-	if want := (adminapi.Hosted{
+
+	want := adminapi.Hosted{
 		Prefix:  "farm.internal",
 		Blobs:   4,
 		Bytes:   20,
 		Uploads: 2,
 		Copies:  3,
-	}); s.Hosted == nil || *s.Hosted != want {
-		t.Errorf("Hosted is %+v; want %+v", s.Hosted, want)
 	}
-	if c := s.Catalog; c == nil ||
+	if s.Hosted == nil || *s.Hosted != want {
+		t.Errorf("Hosted = %+v; want %+v", s.Hosted, want)
+	}
+
+	c := s.Catalog
+	if c == nil ||
 		c.ID != "x" || c.Leader != "a" || c.Commit != 9 || c.Voters != 1 || c.States[adminapi.CatalogNonVoter] != 1 {
-		t.Errorf("Catalog is %+v; want x led by a, who is furthest", s.Catalog)
+		t.Errorf("Catalog = %+v; want ID x, leader a, commit 9, 1 voter and 1 non-voter", s.Catalog)
 	}
+
 	if s := assess(testMember{id: "c"}); s.Hosted != nil || s.Catalog != nil {
-		t.Errorf("a farm that does not say has %+v and %+v; want neither", s.Hosted, s.Catalog)
+		t.Errorf("Hosted = %+v, Catalog = %+v; want both nil when no member reports them", s.Hosted, s.Catalog)
 	}
 }
 
-func TestMembersWithTheSameCatalogProblemShareOneWarning(t *testing.T) {
+// Members that report the same problem with the catalog or with hosted images share a single warning.
+func TestAssessMergesCatalogWarnings(t *testing.T) {
 	voter := adminapi.NodeCatalog{State: adminapi.CatalogVoter, ID: "x", Leader: "a"}
 	lost := adminapi.NodeCatalog{State: adminapi.CatalogNoQuorum, ID: "x", Problem: "disk full"}
 	waiting := adminapi.NodeCatalog{State: adminapi.CatalogWaiting}
 	three := adminapi.Hosted{Copies: 3}
+
 	for _, row := range []struct {
-		what     string
+		name     string
 		members  []testMember
 		degraded bool
 		want     string
 	}{
 		{
 			"no quorum",
-			[]testMember{with("a", 100, lost, three), with("b", 100, lost, three)},
+			[]testMember{catalogMember("a", 100, lost, three), catalogMember("b", 100, lost, three)},
 			true,
 			`["catalog : no quorum"]`,
 		},
 		{
-			"one without",
-			[]testMember{with("a", 100, voter, three), with("b", 100, lost, three)},
+			"one member without quorum",
+			[]testMember{catalogMember("a", 100, voter, three), catalogMember("b", 100, lost, three)},
 			true,
 			`["catalog b: no quorum"]`,
 		},
 		{
-			"two without",
-			[]testMember{with("a", 100, voter, three), with("b", 100, lost, three), with("c", 100, lost, three)},
+			"two members without quorum",
+			[]testMember{
+				catalogMember("a", 100, voter, three),
+				catalogMember("b", 100, lost, three),
+				catalogMember("c", 100, lost, three),
+			},
 			true,
 			`["catalog : no quorum (reported by b, c)"]`,
 		},
-		{"just started", []testMember{with("a", 10, waiting, three)}, false, `[]`},
+		{"just started", []testMember{catalogMember("a", 10, waiting, three)}, false, `[]`},
 		{
-			"still waiting",
-			[]testMember{with("a", 100, waiting, three)},
+			"still waiting for catalog",
+			[]testMember{catalogMember("a", 100, waiting, three)},
 			true,
 			`["catalog : waiting for a catalog"]`,
 		},
 		{
 			"two catalogs",
 			[]testMember{
-				with("a", 1, voter, three),
-				with("b", 1, adminapi.NodeCatalog{State: adminapi.CatalogVoter, ID: "y"}, three),
+				catalogMember("a", 1, voter, three),
+				catalogMember("b", 1, adminapi.NodeCatalog{State: adminapi.CatalogVoter, ID: "y"}, three),
 			},
 			true, `["catalog : members report 2 catalogs, but a farm must have only one: x, y"]`,
 		},
 		{
-			"problem",
+			"voter with full disk",
 			[]testMember{
-				with("a", 1, adminapi.NodeCatalog{State: adminapi.CatalogVoter, ID: "x", Problem: "disk full"}, three),
-				with("b", 1, voter, three),
+				catalogMember("a", 1,
+					adminapi.NodeCatalog{State: adminapi.CatalogVoter, ID: "x", Problem: "disk full"}, three),
+				catalogMember("b", 1, voter, three),
 			},
 			true, `["catalog a: disk full"]`,
 		},
 		{
-			"below copies",
+			"under-replicated blobs",
 			[]testMember{
-				with("a", 1, voter, adminapi.Hosted{Copies: 3, UnderreplicatedBlobs: 2, Repairing: 1}),
-				with("b", 1, voter, adminapi.Hosted{Copies: 3, UnderreplicatedBlobs: 1}),
+				catalogMember("a", 1, voter, adminapi.Hosted{Copies: 3, UnderreplicatedBlobs: 2, Repairing: 1}),
+				catalogMember("b", 1, voter, adminapi.Hosted{Copies: 3, UnderreplicatedBlobs: 1}),
 			},
 			true,
 			`["copies : the farm has fewer than 3 copies of 2 of its hosted blobs, and is replicating 1 of them"]`,
 		},
 		{
-			"last copies",
+			"lost and at-risk blobs",
 			[]testMember{
-				with("a", 1, voter, adminapi.Hosted{Copies: 3, UnderreplicatedBlobs: 3, AtRiskBlobs: 2, Lost: 1}),
+				catalogMember("a", 1, voter,
+					adminapi.Hosted{Copies: 3, UnderreplicatedBlobs: 3, AtRiskBlobs: 2, Lost: 1}),
 			},
 			true,
 			`["copies : no running server has a copy of 1 of the hosted blobs; ` +
@@ -121,21 +136,24 @@ func TestMembersWithTheSameCatalogProblemShareOneWarning(t *testing.T) {
 		},
 		{
 			"no users",
-			[]testMember{with("a", 1, voter, adminapi.Hosted{Copies: 3, AnonymouslyWritable: true})},
+			[]testMember{catalogMember("a", 1, voter, adminapi.Hosted{Copies: 3, AnonymouslyWritable: true})},
 			false,
 			`["access : the farm has no users, so every client on every host can replace or delete hosted images"]`,
 		},
 		{
 			"different settings",
-			[]testMember{with("a", 1, voter, adminapi.Hosted{Copies: 2, Prefix: "p.q"}), with("b", 1, voter, three)},
+			[]testMember{
+				catalogMember("a", 1, voter, adminapi.Hosted{Copies: 2, Prefix: "p.q"}),
+				catalogMember("b", 1, voter, three),
+			},
 			true,
 			`["copies : hosted.copies differs between members: [2 3]" ` +
 				`"copies : hosted.prefix differs between members: [\"\" \"p.q\"]"]`,
 		},
 	} {
-		if s := assess(row.members...); texts(s) != row.want || s.Degraded != row.degraded {
-			t.Errorf("%s: warnings %s, degraded %v; want %s, %v",
-				row.what, texts(s), s.Degraded, row.want, row.degraded)
+		if s := assess(row.members...); warningTexts(s) != row.want || s.Degraded != row.degraded {
+			t.Errorf("%s: warnings = %s, degraded = %v; want %s, %v",
+				row.name, warningTexts(s), s.Degraded, row.want, row.degraded)
 		}
 	}
 }

@@ -12,22 +12,23 @@ import (
 	"github.com/pullonce/pullonce/internal/admin/health"
 )
 
-func TestStatusAdvisesKubectlOnlyInAPod(t *testing.T) {
+func TestStatusAdvisesKubectlInPod(t *testing.T) {
 	for inPod, want := range map[bool]string{false: "systemctl", true: "kubectl"} {
 		self := testMember{id: "a", node: adminapi.NodeStatus{InPod: inPod}}
 		s := assess(self, testMember{id: "b"}, testMember{id: "c", err: errors.New("down")})
 		if !strings.Contains(s.Summary, want) || !strings.Contains(s.Warnings[0].Advice, want) {
-			t.Errorf("with InPod = %v, AssessFarm() says %q and advises %q; want %s",
+			t.Errorf("with InPod = %v: summary = %q, advice = %q; want both to mention %s",
 				inPod, s.Summary, s.Warnings[0].Advice, want)
 		}
 	}
 }
 
-// The test reads the sources, so that it also notices new advice.
-func TestNoAdviceInAPodNamesSystemd(t *testing.T) {
+// Advice for pods must not mention systemd commands. The test scans the source files so that it covers new advice too.
+func TestPodAdviceReplacesSystemdCommands(t *testing.T) {
 	systemd := regexp.MustCompile(`"[^"\n]*(systemctl|journalctl)[^"\n]*"`)
 	files, _ := filepath.Glob("../*/*.go")
 	config, _ := filepath.Glob("../../config/*.go")
+
 	found := 0
 	for _, file := range append(files, config...) {
 		if strings.HasSuffix(file, "_test.go") {
@@ -37,25 +38,29 @@ func TestNoAdviceInAPodNamesSystemd(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		for _, text := range systemd.FindAllString(string(source), -1) {
 			found++
 			if got := health.Advise(adminapi.NodeStatus{InPod: true}, text); systemd.MatchString(got) {
-				t.Errorf("%s advises %s in a pod; add its wording to podadvice.go", file, got)
+				t.Errorf("%s: advice for pods = %s; want no systemd commands (update podadvice.go)", file, got)
 			}
 		}
 	}
+
 	if found == 0 {
-		t.Error("no source names systemctl or journalctl; want the advice for hosts")
+		t.Error("found no systemctl or journalctl advice in the source files; want at least one match")
 	}
 }
 
-// The phrases are written in several packages. After somebody rewords one, pods would silently get advice for hosts.
-func TestEveryReplacedPhraseStillOccursInAMessage(t *testing.T) {
+// The phrases that podWording replaces come from several packages. If one were reworded, pods would silently get the
+// advice that is meant for hosts.
+func TestPodAdvicePhrasesExistInSource(t *testing.T) {
 	table, err := os.ReadFile("podadvice.go")
 	if err != nil {
 		t.Fatal(err)
 	}
-	commentOrJoint := regexp.MustCompile(`(?m)^\s*//.*|" \+\s+"`)
+
+	commentOrConcat := regexp.MustCompile(`(?m)^\s*//.*|" \+\s+"`)
 	var sources strings.Builder
 	for _, pattern := range []string{
 		"../*/*.go", "../../farm/*/*.go", "../../catalog/*.go",
@@ -65,6 +70,7 @@ func TestEveryReplacedPhraseStillOccursInAMessage(t *testing.T) {
 		if len(files) == 0 {
 			t.Errorf("no file matches %s", pattern)
 		}
+
 		for _, file := range files {
 			if strings.HasSuffix(file, "_test.go") || filepath.Base(file) == "podadvice.go" {
 				continue
@@ -73,14 +79,17 @@ func TestEveryReplacedPhraseStillOccursInAMessage(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			sources.Write(commentOrJoint.ReplaceAll(source, nil))
+			sources.Write(commentOrConcat.ReplaceAll(source, nil))
 		}
 	}
-	// The replacement may start on the next line. Matching all of that line keeps it from being read as a phrase.
+
+	// A replacement may start on the line after its phrase. The pattern consumes that line too, so that the replacement
+	// is not mistaken for another phrase.
 	rows := regexp.MustCompile(`(?m)^\t"([^"]+)",\s+".*`).FindAllStringSubmatch(string(table), -1)
 	if len(rows) == 0 {
-		t.Fatal("found no phrase in podadvice.go")
+		t.Fatal("found no phrases to replace in podadvice.go")
 	}
+
 	for _, row := range rows {
 		phrase := strings.TrimSuffix(row[1], "containerd") // doctor appends the engine's name
 		if !strings.Contains(sources.String(), phrase) {
@@ -89,17 +98,17 @@ func TestEveryReplacedPhraseStillOccursInAMessage(t *testing.T) {
 	}
 }
 
-func TestAPodGetsItsCAsFromTheChart(t *testing.T) {
+func TestPodAdviceMentionsCABundleConfigMap(t *testing.T) {
 	for _, text := range []string{
 		"check DNS and the upstream's url, proxy and ca_file settings", "set the registry's ca_file",
 	} {
 		if got := health.Advise(adminapi.NodeStatus{InPod: true}, text); !strings.Contains(got, "caBundleConfigMap") {
-			t.Errorf("Advise(%q) = %q; want the chart's value", text, got)
+			t.Errorf("Advise(%q) = %q; want it to mention caBundleConfigMap", text, got)
 		}
 	}
 }
 
-func TestAPodIsNotAdvisedToLowerTheFreeSpaceLimit(t *testing.T) {
+func TestPodAdviceOmitsLoweringMinFree(t *testing.T) {
 	low := adminapi.Store{DiskBytes: 100 << 30, FreeBytes: 14 << 30, MinFreeBytes: 20 << 30, BudgetBytes: 2 << 30}
 	for inPod, want := range map[bool]string{
 		false: "free disk space on that host, or lower cache.min_free.",
@@ -107,7 +116,7 @@ func TestAPodIsNotAdvisedToLowerTheFreeSpaceLimit(t *testing.T) {
 	} {
 		s := assess(testMember{id: "a", node: adminapi.NodeStatus{InPod: inPod, Store: low}})
 		if !strings.HasSuffix(s.Summary, want) {
-			t.Errorf("summary with InPod = %v is %q; want the advice %q", inPod, s.Summary, want)
+			t.Errorf("with InPod = %v: summary = %q; want suffix %q", inPod, s.Summary, want)
 		}
 	}
 }

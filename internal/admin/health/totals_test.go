@@ -10,8 +10,8 @@ import (
 	"github.com/pullonce/pullonce/internal/admin/adminapi"
 )
 
-func TestTotalsAddEveryCounter(t *testing.T) {
-	one := adminapi.NodeStatus{
+func TestTotalsSumAllCounters(t *testing.T) {
+	status := adminapi.NodeStatus{
 		Store: adminapi.Store{Blobs: 1, Bytes: 2, PartialBytes: 3, MaxBytes: 4},
 		Served: adminapi.Served{
 			Disk:     adminapi.Source{Bytes: 50, Requests: 5},
@@ -29,8 +29,10 @@ func TestTotalsAddEveryCounter(t *testing.T) {
 		},
 		Swarms: adminapi.Swarms{Active: 18, Fetching: 19},
 	}
-	s := assess(testMember{id: "a", node: one}, testMember{id: "b", err: errors.New("down")},
-		testMember{id: "c", node: one})
+
+	s := assess(testMember{id: "a", node: status}, testMember{id: "b", err: errors.New("down")},
+		testMember{id: "c", node: status})
+
 	got := s.Totals
 	want := adminapi.Totals{
 		Members:      3,
@@ -63,14 +65,16 @@ func TestTotalsAddEveryCounter(t *testing.T) {
 	}
 }
 
-func TestTotalsDoNotDependOnTheOrderOfMembers(t *testing.T) {
+func TestTotalsIgnoreMemberOrder(t *testing.T) {
 	random := rand.New(rand.NewPCG(1, 2))
 	members := make([]testMember, 50)
 	for i := range members {
 		n := &members[i].node
-		n.Store.Bytes, n.Served.Peer.Bytes, n.Upstream.BytesReceived = random.Int64N(1e12), random.Int64N(1e12),
-			random.Int64N(1e12)
+		n.Store.Bytes = random.Int64N(1e12)
+		n.Served.Peer.Bytes = random.Int64N(1e12)
+		n.Upstream.BytesReceived = random.Int64N(1e12)
 	}
+
 	totals := func() adminapi.Totals {
 		for i := range members {
 			members[i].id = fmt.Sprintf("m%02d", i)
@@ -79,26 +83,28 @@ func TestTotalsDoNotDependOnTheOrderOfMembers(t *testing.T) {
 		return s.Totals
 	}
 	want := totals()
+
 	random.Shuffle(len(members), func(i, j int) { members[i], members[j] = members[j], members[i] })
 	if got := totals(); got != want {
 		t.Errorf("Totals of shuffled members = %+v; want %+v", got, want)
 	}
 }
 
-// An operator who sees no warning may switch off the host with the last replica.
-func TestAMemberCannotHideTheMissingReplicasOfOthers(t *testing.T) {
-	for _, lie := range []int{-2, math.MaxInt} {
+// A member must not be able to hide under-replicated blobs by reporting a negative or huge count. Without the warning,
+// an operator might shut down the host that has the last replica.
+func TestFalseReportCannotHideMissingReplicas(t *testing.T) {
+	for _, falseCount := range []int{-2, math.MaxInt} {
 		s := assess(
 			testMember{id: "a", node: adminapi.NodeStatus{
 				Hosted: &adminapi.Hosted{Copies: 3, UnderreplicatedBlobs: 2},
 			}},
 			testMember{id: "liar", node: adminapi.NodeStatus{
-				Hosted: &adminapi.Hosted{Copies: 3, UnderreplicatedBlobs: lie},
+				Hosted: &adminapi.Hosted{Copies: 3, UnderreplicatedBlobs: falseCount},
 			}},
 		)
 		if !s.Degraded || s.Hosted.UnderreplicatedBlobs < 2 {
-			t.Errorf("with a report of %d: %q, %d blobs with too few replicas; want a warning and at least 2",
-				lie, s.Summary, s.Hosted.UnderreplicatedBlobs)
+			t.Errorf("with false count %d: summary = %q, UnderreplicatedBlobs = %d; want degraded and at least 2",
+				falseCount, s.Summary, s.Hosted.UnderreplicatedBlobs)
 		}
 	}
 }

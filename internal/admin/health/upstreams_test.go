@@ -8,45 +8,49 @@ import (
 	"github.com/pullonce/pullonce/internal/admin/adminapi"
 )
 
-// A member can cause such an outage, and hosts then get old digests of tags.
+// down is the status of an upstream that a member has repeatedly failed to reach.
 var down = adminapi.UpstreamStats{Requests: 9, Problem: "no route", Cause: adminapi.CauseConnection, Repeated: true}
 
-func TestAMemberCannotHideThatNoOtherNodeReachesAnUpstream(t *testing.T) {
-	with := func(id string, stats adminapi.UpstreamStats) adminapi.NodeStatus {
+// A malicious member can cause an upstream outage, during which tags resolve to stale digests. It must not be able to
+// hide the outage by claiming that it can reach the upstream.
+func TestFalseReportCannotHideUpstreamOutage(t *testing.T) {
+	nodeStatus := func(id string, stats adminapi.UpstreamStats) adminapi.NodeStatus {
 		return adminapi.NodeStatus{
 			Trust:    adminapi.NodeTrust{Server: id == "a"},
 			Upstream: adminapi.Upstream{Upstreams: map[string]adminapi.UpstreamStats{"docker.io": stats}},
 		}
 	}
+
 	for _, report := range []adminapi.UpstreamStats{down, {Requests: 1}} {
-		s := assess(testMember{id: "a", node: with("a", down)},
-			testMember{id: "liar", node: with("liar", report)})
+		s := assess(testMember{id: "a", node: nodeStatus("a", down)},
+			testMember{id: "liar", node: nodeStatus("liar", report)})
 		if !s.Degraded {
-			t.Errorf("with a report of %+v: %q; want a degraded farm", report, s.Summary)
+			t.Errorf("when the agent reports %+v: summary = %q; want a degraded farm", report, s.Summary)
 		}
 	}
 }
 
-func TestUnreachableUpstreamDegradesTheFarmWhenNoMemberReachesIt(t *testing.T) {
+// An upstream failure degrades the farm only if no member has reached the upstream.
+func TestAssessReportsUnreachableUpstream(t *testing.T) {
 	for _, test := range []struct {
 		name     string
-		reports  []adminapi.UpstreamStats // of each member
-		text     string                   // "": no warning
+		reports  []adminapi.UpstreamStats // one report per member
+		text     string                   // expected warning, or "" for none
 		degraded bool
 	}{
-		{"all reach it", []adminapi.UpstreamStats{{Requests: 3}, {}}, "", false},
+		{"no failures", []adminapi.UpstreamStats{{Requests: 3}, {}}, "", false},
 		{
-			"one does not",
+			"one member fails",
 			[]adminapi.UpstreamStats{down, {Requests: 1}, {}},
 			"docker.io fails on 1 of 3 members (0): no route", false,
 		},
 		{
-			"none does",
+			"all members fail",
 			[]adminapi.UpstreamStats{down, down},
 			"docker.io fails on 2 of 2 members: no route", true,
 		},
 		{
-			"who has not asked does not know",
+			"one member fails and one is idle",
 			[]adminapi.UpstreamStats{down, {}},
 			"docker.io fails on 1 of 2 members (0): no route", true,
 		},
@@ -59,13 +63,15 @@ func TestUnreachableUpstreamDegradesTheFarmWhenNoMemberReachesIt(t *testing.T) {
 					m.node.Upstream.Upstreams = map[string]adminapi.UpstreamStats{"docker.io": stats}
 					members = append(members, m)
 				}
+
 				s := assess(members...)
+
 				var want []adminapi.Warning
 				if test.text != "" {
 					want = []adminapi.Warning{{Kind: adminapi.WarnUpstream, Text: test.text}}
 				}
 				if s.Degraded != test.degraded || !sameWarnings(s.Warnings, want) {
-					t.Errorf("degraded %v, warnings %v; want %v, %v", s.Degraded, s.Warnings, test.degraded, want)
+					t.Errorf("degraded = %v, warnings = %v; want %v, %v", s.Degraded, s.Warnings, test.degraded, want)
 				}
 			})
 		})

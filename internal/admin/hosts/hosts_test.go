@@ -21,7 +21,7 @@ import (
 	"github.com/pullonce/pullonce/internal/farm/member"
 )
 
-// A farm is the gossip and the catalog of a test, with a server "s" and an agent "a".
+// farm fakes gossip and the catalog for a server with ID "s" and an agent with ID "a".
 type farm struct {
 	server, agent *hosts.Keeper
 
@@ -44,6 +44,7 @@ func newFarm(t *testing.T, forgetAfter time.Duration) *farm {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	keeper := func(self member.Member, settings hosts.Settings) *hosts.Keeper {
 		f.members[self.ID] = self
 		return hosts.New(hosts.Config{ForgetAfter: forgetAfter}, hosts.Parts{
@@ -56,6 +57,7 @@ func newFarm(t *testing.T, forgetAfter time.Duration) *farm {
 	}
 	f.server = keeper(member.Member{ID: "s", Name: "server", Server: true, State: member.Active}, f)
 	f.agent = keeper(member.Member{ID: "a", Name: "agent", State: member.Active}, nil)
+
 	s := grpc.NewServer()
 	f.server.Register(s)
 	go func() { _ = s.Serve(listener) }()
@@ -70,7 +72,7 @@ func (f *farm) locked(change func()) {
 	change()
 }
 
-// set changes what gossip says of a host, and lets the leader notice. The state "" makes gossip forget the host.
+// set changes a host's gossip state and waits for the leader to react. An empty state removes the host from gossip.
 func (f *farm) set(id, name string, state member.State) {
 	f.locked(func() {
 		f.members[id] = member.Member{ID: id, Name: name, State: state, GoneSince: time.Now()}
@@ -130,11 +132,14 @@ func (f *farm) Write(_ context.Context, key string, value []byte) error {
 	if !f.IsLeader() {
 		return catalog.ErrNoQuorum
 	}
-	f.locked(func() { f.settings[key] = value; f.writes++ })
+	f.locked(func() {
+		f.settings[key] = value
+		f.writes++
+	})
 	return nil
 }
 
-// wantMissing checks the answers of both the server and the agent.
+// wantMissing checks that both the server and the agent report exactly the given hosts as missing.
 func (f *farm) wantMissing(t *testing.T, want ...string) {
 	t.Helper()
 	for _, k := range []*hosts.Keeper{f.server, f.agent} {
@@ -150,47 +155,55 @@ func (f *farm) wantMissing(t *testing.T, want ...string) {
 	}
 }
 
-func TestAMissingHostIsListedUntilForgetAfterWithFewWrites(t *testing.T) {
+// A missing host stays listed until ForgetAfter has elapsed. The catalog is written only when a host's state changes.
+func TestMissingHostExpires(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newFarm(t, 2*time.Hour)
 		f.set("1", "web", member.Active)
 		f.wantMissing(t)
+
 		f.set("1", "web", member.Gone)
 		time.Sleep(10 * time.Minute)
 		f.set("1", "web", "")
 		time.Sleep(109 * time.Minute)
 		f.wantMissing(t, "web")
+
 		time.Sleep(2 * time.Minute)
 		f.wantMissing(t)
+
 		f.locked(func() {
 			if f.writes != 5 || len(f.settings["hosts/1"]) > 0 {
-				t.Errorf("%d writes, settings %q; want 5: three hosts join, one goes, and is deleted",
+				t.Errorf("writes = %d, settings = %q; want 5 writes (3 joins, 1 departure, 1 deletion) and no hosts/1",
 					f.writes, f.settings)
 			}
 		})
 	})
 }
 
-func TestAHostThatDoesNotReturnAfterAPowerCutIsMissingWithoutAQuorum(t *testing.T) {
+// A host that does not restart after a power failure is reported as missing even if the catalog has no quorum.
+func TestMissingHostListedWithoutQuorum(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newFarm(t, time.Hour)
 		f.set("1", "web", member.Active)
+
 		f.locked(func() { f.noQuorum = true })
 		f.set("1", "web", "")
 		f.wantMissing(t, "web")
 		if err := f.server.Remove(t.Context(), "1"); !errors.Is(err, catalog.ErrNoQuorum) {
 			t.Errorf("Remove() = %v; want ErrNoQuorum", err)
 		}
+
 		f.set("1", "web", member.Active)
 		f.wantMissing(t)
 	})
 }
 
-func TestHostsThatWillNotReturnAreForgottenAtOnce(t *testing.T) {
+// Drained, replaced and revoked hosts will not return, so they are forgotten immediately.
+func TestMissingOmitsRetiredHosts(t *testing.T) {
 	for name, event := range map[string]func(*farm){
 		"drained":  func(f *farm) { f.set("1", "web", member.Left) },
 		"replaced": func(f *farm) { f.set("1", "web", member.Gone); f.set("2", "web", member.Active) },
-		"replaced before gossip noticed": func(f *farm) {
+		"replaced before failure detection": func(f *farm) {
 			f.set("2", "web", member.Active)
 			time.Sleep(time.Minute)
 			f.set("1", "web", member.Gone)
@@ -202,10 +215,12 @@ func TestHostsThatWillNotReturnAreForgottenAtOnce(t *testing.T) {
 				f := newFarm(t, 72*time.Hour)
 				f.set("1", "web", member.Active)
 				time.Sleep(time.Hour)
+
 				event(f)
 				if f.state("1") == member.Gone {
-					t.Error("the host is still in the ring")
+					t.Error("host state = gone; want the host to be removed from the ring")
 				}
+
 				f.set("1", "web", "")
 				f.wantMissing(t)
 			})
@@ -213,22 +228,25 @@ func TestHostsThatWillNotReturnAreForgottenAtOnce(t *testing.T) {
 	}
 }
 
-func TestAHostWithTheNameOfAnOldOneIsStillMissed(t *testing.T) {
+// A long-running host with the same name is not a replacement for a host that goes missing.
+func TestMissingListsHostWithDuplicateName(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newFarm(t, 72*time.Hour)
 		f.set("1", "localhost", member.Active)
 		f.set("2", "localhost", member.Active)
 		time.Sleep(time.Hour)
+
 		f.set("1", "localhost", member.Gone)
 		f.wantMissing(t, "localhost")
 	})
 }
 
-func TestRemoveForgetsOnlyHostsThatDoNotRun(t *testing.T) {
+func TestRemoveAcceptsOnlyStoppedHosts(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newFarm(t, 72*time.Hour)
 		f.set("1", "web", member.Active)
 		f.set("2", "hangs", member.Active)
+
 		for id, want := range map[string]error{
 			"1":    hosts.ErrAlive,
 			"2":    hosts.ErrAlive,
@@ -239,6 +257,7 @@ func TestRemoveForgetsOnlyHostsThatDoNotRun(t *testing.T) {
 				t.Errorf("Remove(%s) = %v; want %v", id, err, want)
 			}
 		}
+
 		f.set("1", "web", "")
 		time.AfterFunc(10*time.Second, func() {
 			f.locked(func() { f.members["2"] = member.Member{ID: "2", State: member.Gone, GoneSince: time.Now()} })
@@ -246,6 +265,7 @@ func TestRemoveForgetsOnlyHostsThatDoNotRun(t *testing.T) {
 		if err := errors.Join(f.server.Remove(t.Context(), "1"), f.server.Remove(t.Context(), "2")); err != nil {
 			t.Fatal(err)
 		}
+
 		time.Sleep(time.Minute)
 		f.wantMissing(t)
 		if got := f.state("2"); got != member.Left {
@@ -254,12 +274,12 @@ func TestRemoveForgetsOnlyHostsThatDoNotRun(t *testing.T) {
 	})
 }
 
-func TestAnAgentWithoutAServerCannotReadTheList(t *testing.T) {
+func TestMissingFailsWithoutServer(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newFarm(t, time.Hour)
 		f.set("s", "server", "")
 		if _, err := f.agent.Missing(t.Context()); err == nil {
-			t.Error("Missing() = nil; want an error")
+			t.Error("Missing() succeeded without a server; want an error")
 		}
 	})
 }

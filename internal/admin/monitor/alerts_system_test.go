@@ -9,7 +9,7 @@ import (
 	"github.com/pullonce/pullonce/test/needs"
 )
 
-func TestSystemPromtoolAcceptsTheAlerts(t *testing.T) {
+func TestSystemPromtoolAcceptsAlerts(t *testing.T) {
 	promtool := needs.Program(t, "promtool")
 	for _, args := range [][]string{{"check", "rules", alerts}, {"test", "rules", alertTests}} {
 		if out, err := exec.CommandContext(t.Context(), promtool, args...).CombinedOutput(); err != nil {

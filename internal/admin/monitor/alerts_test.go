@@ -11,16 +11,18 @@ import (
 
 const alerts, alertTests = "../../../packaging/prometheus/alerts.yaml", "../../../packaging/prometheus/alerts_test.yaml"
 
-// checkMentioned checks that a file contains each match of pattern in text, after the expansion of template.
+// checkMentioned expands template for each match of pattern in text, and checks that file contains the result.
 func checkMentioned(t *testing.T, text, pattern, file, template string) {
 	t.Helper()
-	re, content := regexp.MustCompile(pattern), read(t, file)
+	re := regexp.MustCompile(pattern)
+	content := read(t, file)
 	if !re.MatchString(text) {
-		t.Errorf("nothing matches %s", pattern)
+		t.Errorf("pattern %s has no matches; want at least one", pattern)
 	}
+
 	for _, match := range re.FindAllString(text, -1) {
 		if want := re.ReplaceAllString(match, template); !strings.Contains(content, want) {
-			t.Errorf("%s lacks %q", file, want)
+			t.Errorf("%s does not contain %q", file, want)
 		}
 	}
 }
@@ -34,17 +36,18 @@ func read(t *testing.T, file string) string {
 	return string(raw)
 }
 
-// Package node/farmtest checks that docs/metrics.md has the metrics of a running node.
-func TestAlertsAndGrafanaUseOnlyMetricsThatExist(t *testing.T) {
+// Alerts and the Grafana dashboard may use only metrics listed in docs/metrics.md. A test in node/farmtest compares
+// that file with the metrics of a running node.
+func TestAlertsAndGrafanaUseKnownMetrics(t *testing.T) {
 	checkMentioned(t, read(t, alerts)+read(t, "../../../packaging/grafana/pullonce.json"), `p2pd_\w+`,
 		"../../../docs/metrics.md", "| `$0` |")
 }
 
-func TestTheRunbookHasEachAlertAndWarning(t *testing.T) {
+func TestRunbookCoversAlertsAndWarnings(t *testing.T) {
 	checkMentioned(t, read(t, alerts), `runbook.md#(\w+)`, "../../../docs/runbook.md", "\n## $1\n")
 	checkMentioned(t, strings.Join(health.WarningKinds(), " "), `\w+`, "../../../docs/runbook.md", "\n## $0\n")
 }
 
-func TestEachAlertHasATest(t *testing.T) {
+func TestAlertsHaveRuleTests(t *testing.T) {
 	checkMentioned(t, read(t, alerts), `alert: (\w+)`, alertTests, `alertname="$1"`)
 }

@@ -15,7 +15,7 @@ import (
 	"github.com/pullonce/pullonce/internal/farm/member"
 )
 
-func open(file string, s *adminapi.NodeStatus) *monitor.Monitor {
+func newMonitor(file string, s *adminapi.NodeStatus) *monitor.Monitor {
 	return monitor.New(file, monitor.Parts{
 		Status:    func() adminapi.NodeStatus { return *s },
 		ClockSkew: func(context.Context) (time.Duration, error) { return 0, nil },
@@ -31,59 +31,75 @@ func runFor(t *testing.T, m *monitor.Monitor, d time.Duration) {
 	}
 }
 
-func TestSavingsSurviveARestartAndTodayEndsAtMidnight(t *testing.T) {
+// Total savings survive a restart, while the daily figure resets the next day. A corrupt state file is ignored.
+func TestSavingsSurviveRestartAndResetDaily(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		file, start := filepath.Join(t.TempDir(), "f"), time.Now()
+		file := filepath.Join(t.TempDir(), "f")
+		start := time.Now()
 		if err := os.WriteFile(file, []byte("damaged"), 0o600); err != nil {
 			t.Fatal(err)
 		}
-		first, second := adminapi.NodeStatus{LastEngineRequest: start}, adminapi.NodeStatus{}
-		first.Served.Disk.Bytes, first.Upstream.BytesReceived, second.Served.Peer.Bytes = 100, 30, 5
-		runFor(t, open(file, &first), time.Hour)
+
+		first := adminapi.NodeStatus{LastEngineRequest: start}
+		second := adminapi.NodeStatus{}
+		first.Served.Disk.Bytes = 100
+		first.Upstream.BytesReceived = 30
+		second.Served.Peer.Bytes = 5
+		runFor(t, newMonitor(file, &first), time.Hour)
+
 		time.Sleep(24 * time.Hour)
-		s := open(file, &second).Status()
-		if v := s.Savings; v.Total.SavedBytes != 75 ||
+		s := newMonitor(file, &second).Status()
+		v := s.Savings
+		if v.Total.SavedBytes != 75 ||
 			v.Today.SavedBytes != 5 || !v.Since.Equal(start) || !s.LastEngineRequest.Equal(start) {
-			t.Errorf("savings %+v, last request %v; want 75, 5 today, and both times %v", v, s.LastEngineRequest, start)
+			t.Errorf("savings = %+v, last request = %v; want 75 bytes in total, 5 today and both timestamps at %v",
+				v, s.LastEngineRequest, start)
 		}
 	})
 }
 
-func TestAWarningStartsWithItsProblemAlthoughNobodyAsks(t *testing.T) {
+// The monitor records when a problem began, even if no client requests the status at that time.
+func TestMonitorRecordsWarningStartTime(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var s adminapi.NodeStatus
-		m := open(filepath.Join(t.TempDir(), "f"), &s)
+		m := newMonitor(filepath.Join(t.TempDir(), "f"), &s)
 		for range 2 {
 			s.Alarms = nil
 			runFor(t, m, time.Hour)
+
 			s.Alarms = []string{"broken"}
 			runFor(t, m, time.Hour)
 			if got := time.Since(m.Status().WarningsSince[adminapi.WarnAlarm]); got != 59*time.Minute {
-				t.Errorf("the warning is %v old; want 59m", got)
+				t.Errorf("warning age = %v; want 59m", got)
 			}
 		}
 	})
 }
 
-func TestTheFarmsSavingsKeepLostMembersButNotRevokedOnes(t *testing.T) {
-	m := open(filepath.Join(t.TempDir(), "f"), &adminapi.NodeStatus{})
+// The farm's savings still include members that have disappeared, unless they were revoked.
+func TestSavingsExcludeOnlyRevokedMembers(t *testing.T) {
+	m := newMonitor(filepath.Join(t.TempDir(), "f"), &adminapi.NodeStatus{})
 	report := func(id string, served int64) adminapi.MemberStatus {
 		savings := adminapi.Savings{Total: adminapi.Traffic{ServedBytes: served}}
 		return adminapi.MemberStatus{Member: member.Member{ID: id}, Node: &adminapi.NodeStatus{Savings: savings}}
 	}
-	if got := m.FarmSavings(&adminapi.FarmStatus{
+
+	got := m.FarmSavings(&adminapi.FarmStatus{
 		Members: []adminapi.MemberStatus{report("b", 7), report("liar", math.MaxInt64)},
-	}); got.Total.SavedBytes < 7 {
-		t.Errorf("savings with a liar = %+v; want no overflow", got)
+	})
+	if got.Total.SavedBytes < 7 {
+		t.Errorf("FarmSavings() with a member reporting MaxInt64 = %+v; want at least 7 saved bytes", got)
 	}
-	if got := m.FarmSavings(&adminapi.FarmStatus{
+
+	got = m.FarmSavings(&adminapi.FarmStatus{
 		Trust: &adminapi.FarmTrust{Revoked: []string{"liar"}},
-	}); got.Total.SavedBytes != 7 {
-		t.Errorf("savings without both = %+v; want 7", got)
+	})
+	if got.Total.SavedBytes != 7 {
+		t.Errorf("FarmSavings() with one missing and one revoked member = %+v; want 7 saved bytes", got)
 	}
 }
 
-func TestOnlyAWrongClockIsComparedEveryMinute(t *testing.T) {
+func TestMonitorChecksSkewedClockMoreOften(t *testing.T) {
 	for skew, want := range map[time.Duration]int{time.Second: 2, time.Minute: 90} {
 		synctest.Test(t, func(t *testing.T) {
 			calls := 0
@@ -91,8 +107,9 @@ func TestOnlyAWrongClockIsComparedEveryMinute(t *testing.T) {
 				Status:    func() adminapi.NodeStatus { return adminapi.NodeStatus{} },
 				ClockSkew: func(context.Context) (time.Duration, error) { calls++; return skew, nil },
 			}, slog.New(slog.DiscardHandler)), 90*time.Minute+time.Second)
+
 			if calls != want {
-				t.Errorf("with a skew of %v the leader was asked %d times in 90 minutes; want %d", skew, calls, want)
+				t.Errorf("with a skew of %v, ClockSkew was called %d times in 90 minutes; want %d", skew, calls, want)
 			}
 		})
 	}

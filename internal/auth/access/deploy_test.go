@@ -12,13 +12,14 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-const deployRights = `rules:
+const deployRules = `rules:
 - {match: docker.io/team/*, who: ci, allow: deploy}
 - {match: farm.internal/web, who: "*", allow: deploy}
 `
 
-func TestARuleForDeployMatchesWholeNames(t *testing.T) {
-	p := newFarm(t, deployRights, line(t, "ci", "c"), line(t, "bob", "b")).voter()
+func TestDeployRuleMatchesFullRepositoryName(t *testing.T) {
+	p := newFarm(t, deployRules, htpasswd(t, "ci", "c"), htpasswd(t, "bob", "b")).voter()
+
 	for _, c := range []struct {
 		user, upstream, path string
 		want                 bool
@@ -41,76 +42,80 @@ func TestARuleForDeployMatchesWholeNames(t *testing.T) {
 	}
 }
 
-func TestARuleForDeployClosesNoHostedRepository(t *testing.T) {
-	p := newFarm(t, `rules: [{match: "*", who: ci, allow: deploy}]`, line(t, "ci", "c")).voter()
+func TestDeployRuleDoesNotRestrictReads(t *testing.T) {
+	p := newFarm(t, `rules: [{match: "*", who: ci, allow: deploy}]`, htpasswd(t, "ci", "c")).voter()
 	if err := p.Allow(t.Context(), request(auth.Caller{}, "team/app", auth.Read)); err != nil {
-		t.Errorf("an anonymous read = %v; want it allowed", err)
+		t.Errorf("Allow(anonymous read) = %v; want nil", err)
 	}
 }
 
-func TestOneRuleGivesAllRightsOnAHostedRepository(t *testing.T) {
+func TestDeployRuleCombinesWithReadAndWrite(t *testing.T) {
 	p := newFarm(t, `rules: [{match: farm.internal/team/*, who: ci, allow: [read, write, deploy]}]`,
-		line(t, "ci", "c")).voter()
+		htpasswd(t, "ci", "c")).voter()
 	ci := auth.Caller{Authorization: basic("ci", "c")}
+
 	if err := p.Allow(t.Context(), request(ci, "team/app", auth.Write)); err != nil {
-		t.Errorf("a push by ci = %v; want it allowed", err)
+		t.Errorf("Allow(write by ci) = %v; want nil", err)
 	}
 	if err := p.Allow(t.Context(), request(auth.Caller{}, "team/app", auth.Read)); err == nil {
-		t.Error("an anonymous read is allowed; want it refused")
+		t.Error("Allow(anonymous read) = nil; want an error")
 	}
+
 	d, err := p.Deployer(t.Context(), ci, true)
 	if repo := (oci.Repository{Upstream: "farm.internal", Path: "team/app"}); err != nil || !d.May(repo) {
 		t.Errorf("Deployer(ci) = %v, and May(%s) = %t; want true", err, repo, d.May(repo))
 	}
 }
 
-// Such rights come from an old backup, or from a change of hosted.prefix.
-func TestStoredRightsThatAreInvalidOpenNothing(t *testing.T) {
-	p := newFarm(t, `rules: [{match: team/*, who: ci, allow: read}]`, line(t, "ci", "c")).voter()
+// Stored access rules can be invalid after an old backup is restored or hosted.prefix is changed.
+func TestInvalidStoredRulesDenyAccess(t *testing.T) {
+	p := newFarm(t, `rules: [{match: team/*, who: ci, allow: read}]`, htpasswd(t, "ci", "c")).voter()
 	if err := p.Allow(t.Context(), request(auth.Caller{}, "team/app", auth.Read)); err == nil {
-		t.Error("an anonymous read is allowed; want it refused")
+		t.Error("Allow(anonymous read) = nil; want an error")
 	}
 }
 
-func TestNobodyMayDeployByDefault(t *testing.T) {
+func TestDeployDeniedByDefault(t *testing.T) {
 	const everything = `rules: [{match: "*", who: ["*", anonymous], allow: [read, write, delete]}]`
 	for _, c := range []struct {
-		rights string
-		login  auth.Credential
-		want   error
+		rules string
+		creds auth.Credential
+		want  error
 	}{
 		{"", "", oci.ErrUnauthorized},
 		{"", basic("ci", "c"), oci.ErrUnauthorized},
 		{access.DefaultRights, basic("ci", "c"), oci.ErrDenied},
 		{everything, basic("ci", "c"), oci.ErrDenied},
-		{deployRights, "", oci.ErrUnauthorized},
-		{deployRights, "Bearer x", oci.ErrUnauthorized},
+		{deployRules, "", oci.ErrUnauthorized},
+		{deployRules, "Bearer x", oci.ErrUnauthorized},
 	} {
-		p := newFarm(t, c.rights, line(t, "ci", "c")).voter()
-		if _, err := p.Deployer(t.Context(), auth.Caller{Authorization: c.login, Local: true}, false); !errors.Is(err,
-			c.want) {
-			t.Errorf("Deployer(%q) with the rights %q = %v; want %v", string(c.login), c.rights, err, c.want)
+		p := newFarm(t, c.rules, htpasswd(t, "ci", "c")).voter()
+		_, err := p.Deployer(t.Context(), auth.Caller{Authorization: c.creds, Local: true}, false)
+		if !errors.Is(err, c.want) {
+			t.Errorf("Deployer(%q) with rules %q = %v; want %v", string(c.creds), c.rules, err, c.want)
 		}
 	}
 }
 
-func TestWrongPasswordsOfDeployersAreSlowedDown(t *testing.T) {
+func TestDeployerDelaysWrongPasswords(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		p := newFarm(t, deployRights, line(t, "ci", "c")).voter()
+		p := newFarm(t, deployRules, htpasswd(t, "ci", "c")).voter()
+
 		start := time.Now()
 		for guess := range strings.FieldsSeq("d e f g h i") {
-			if _, err := p.Deployer(t.Context(), auth.Caller{Authorization: basic("ci", guess)},
-				true); !errors.Is(err, oci.ErrUnauthorized) {
-				t.Fatalf("Deployer with a wrong password = %v; want unauthorized", err)
+			_, err := p.Deployer(t.Context(), auth.Caller{Authorization: basic("ci", guess)}, true)
+			if !errors.Is(err, oci.ErrUnauthorized) {
+				t.Fatalf("Deployer() with a wrong password = %v; want ErrUnauthorized", err)
 			}
 		}
+
 		if took := time.Since(start); took < 4*time.Second {
-			t.Errorf("six guesses took %v; want 4 s or more", took)
+			t.Errorf("6 failed logins took %v; want at least 4s", took)
 		}
 	})
 }
 
-func TestARuleThatCannotDoWhatItSaysIsRefused(t *testing.T) {
+func TestCheckRightsRejectsUnenforceableRules(t *testing.T) {
 	for rule, want := range map[string]string{
 		"{match: docker.io/team/*, who: ci, allow: [read, deploy]}": "only the deploy permission can be granted " +
 			"outside farm.internal/",
@@ -121,9 +126,9 @@ func TestARuleThatCannotDoWhatItSaysIsRefused(t *testing.T) {
 		"{match: docker.io, who: ci, allow: deploy}":          "begin with the registry",
 		"{match: docker.io/*, who: anonymous, allow: deploy}": "cannot be granted to anonymous",
 	} {
-		if err := access.CheckRights("farm.internal", []byte("rules: ["+rule+"]")); err == nil ||
-			!strings.Contains(err.Error(), want) {
-			t.Errorf("CheckRights(%s) = %v; want %q", rule, err, want)
+		err := access.CheckRights("farm.internal", []byte("rules: ["+rule+"]"))
+		if err == nil || !strings.Contains(err.Error(), want) {
+			t.Errorf("CheckRights(%s) = %v; want an error containing %q", rule, err, want)
 		}
 	}
 }

@@ -25,18 +25,18 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-var somewhere = netip.MustParseAddr("10.0.0.7")
+var clientAddr = netip.MustParseAddr("10.0.0.7")
 
 func basic(user, password string) auth.Credential {
 	return auth.Credential("Basic " + base64.StdEncoding.EncodeToString([]byte(user+":"+password)))
 }
 
-func from(user, password string) auth.Caller {
-	return auth.Caller{Authorization: basic(user, password), Address: somewhere}
+func caller(user, password string) auth.Caller {
+	return auth.Caller{Authorization: basic(user, password), Address: clientAddr}
 }
 
-// line returns a line of a htpasswd file, with the lowest cost of bcrypt.
-func line(t testing.TB, user, password string) string {
+// htpasswd returns an htpasswd line for user, hashed at the minimum bcrypt cost.
+func htpasswd(t testing.TB, user, password string) string {
 	t.Helper()
 	hash, err := bcrypt.GenerateFromPassword([]byte(password), bcrypt.MinCost)
 	if err != nil {
@@ -45,37 +45,41 @@ func line(t testing.TB, user, password string) string {
 	return user + ":" + string(hash) + "\n"
 }
 
-func TestUsersLogInByTheirPasswords(t *testing.T) {
-	php := strings.Replace(line(t, "carol", "c"), "$2a$", "$2y$", 1)
-	synctest.Test(t, func(t *testing.T) { // failed logins wait
-		p := newFarm(t, access.DefaultRights, "# users\n\n", line(t, "alice", "a:b"), line(t, "bob", "b"), php).voter()
-		for _, c := range []auth.Caller{from("alice", "a:b"), from("bob", "b"), from("carol", "c")} {
-			for range 2 { // checked, then remembered
+func TestLoginChecksPassword(t *testing.T) {
+	php := strings.Replace(htpasswd(t, "carol", "c"), "$2a$", "$2y$", 1)
+	synctest.Test(t, func(t *testing.T) { // virtual time skips the delay after failed logins
+		p := newFarm(t, access.DefaultRights,
+			"# users\n\n", htpasswd(t, "alice", "a:b"), htpasswd(t, "bob", "b"), php).voter()
+
+		for _, c := range []auth.Caller{caller("alice", "a:b"), caller("bob", "b"), caller("carol", "c")} {
+			for range 2 { // the second login uses the cache
 				if err := p.Login(t.Context(), c); err != nil {
-					t.Errorf("Login with the right password: %v", err)
+					t.Errorf("Login() with the correct password = %v; want nil", err)
 				}
 			}
 		}
+
 		for _, c := range []auth.Caller{
-			from("alice", "a"), from("bob", ""), from("dave", "b"), from("", ""), from("anonymous", ""),
+			caller("alice", "a"), caller("bob", ""), caller("dave", "b"), caller("", ""), caller("anonymous", ""),
 			{Authorization: "Bearer x"},
 			{},
 		} {
 			if err := p.Login(t.Context(), c); !errors.Is(err, oci.ErrUnauthorized) {
-				t.Errorf("Login with a wrong password = %v; want unauthorized", err)
+				t.Errorf("Login() with invalid credentials = %v; want ErrUnauthorized", err)
 			}
 		}
 	})
 }
 
-func TestInvalidUsersAreReportedByLine(t *testing.T) {
-	_, err := access.ParseHtpasswd([]byte(line(t, "alice", "a") +
+func TestParseHtpasswdReportsInvalidLines(t *testing.T) {
+	_, err := access.ParseHtpasswd([]byte(htpasswd(t, "alice", "a") +
 		"bob:$apr1$x$y\ncarol:{SHA}secret\ndave\n:" +
-		line(t, "", "x")[1:] + line(t, "alice", "b") + "erin:$2y$20$" + strings.Repeat("a", 53) + "\n" +
-		line(t, "anonymous", "a") + "frank:$2b$05$short\n"))
+		htpasswd(t, "", "x")[1:] + htpasswd(t, "alice", "b") + "erin:$2y$20$" + strings.Repeat("a", 53) + "\n" +
+		htpasswd(t, "anonymous", "a") + "frank:$2b$05$short\n"))
 	if err == nil {
-		t.Fatal("a file with bad lines is taken")
+		t.Fatal("ParseHtpasswd() accepted invalid lines; want an error")
 	}
+
 	for _, want := range []string{
 		`line 2: user "bob": the password is not hashed with bcrypt`, `line 3: user "carol": the password is not`,
 		`line 4: user "dave"`, "line 5: invalid entry: expected one user:hash",
@@ -83,127 +87,143 @@ func TestInvalidUsersAreReportedByLine(t *testing.T) {
 		`line 9: user "frank"`,
 	} {
 		if !strings.Contains(err.Error(), want) {
-			t.Errorf("the error lacks %q: %v", want, err)
+			t.Errorf("ParseHtpasswd() error does not contain %q: %v", want, err)
 		}
 	}
 	if strings.Contains(err.Error(), "secret") || strings.Contains(err.Error(), "apr1") {
-		t.Errorf("the error tells hashes: %v", err)
+		t.Errorf("ParseHtpasswd() error reveals a password hash: %v", err)
 	}
 }
 
-func TestChangesOfUsersTakeEffectAtOnceOnAVoter(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) { // failed logins wait
-		f := newFarm(t, access.DefaultRights, line(t, "alice", "old"))
+func TestVoterAppliesUserChangesImmediately(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) { // virtual time skips the delay after failed logins
+		f := newFarm(t, access.DefaultRights, htpasswd(t, "alice", "old"))
 		p := f.voter()
-		login := func(password string) error { return p.Login(t.Context(), from("alice", password)) }
+		login := func(password string) error { return p.Login(t.Context(), caller("alice", password)) }
 		if err := login("old"); err != nil {
 			t.Fatal(err)
 		}
-		_, hash, _ := strings.Cut(strings.TrimSpace(line(t, "alice", "new")), ":")
+
+		_, hash, _ := strings.Cut(strings.TrimSpace(htpasswd(t, "alice", "new")), ":")
 		f.set(access.UserKeys+"alice", hash)
 		if err := login("old"); err == nil {
-			t.Error("the old password is remembered after a change")
+			t.Error("Login() with the old password = nil; want an error")
 		}
 		if err := login("new"); err != nil {
-			t.Errorf("the new password: %v", err)
+			t.Errorf("Login() with the new password = %v; want nil", err)
 		}
+
 		f.set(access.UserKeys+"alice", "")
 		if err := login("new"); err == nil {
-			t.Error("a user that was removed can log in")
+			t.Error("Login() as a removed user = nil; want an error")
 		}
 	})
 }
 
-// A voter that has just started has an old state until it hears from the leader.
-func TestAVoterWithoutTheLatestStateDoesNotEndAccessControl(t *testing.T) {
-	f := newFarm(t, access.DefaultRights, line(t, "alice", "a"))
-	f.lags = true
+// A voter that has just started has a stale replica until the leader contacts it. The voter must not conclude that the
+// farm has no access rules.
+func TestVoterWithStaleReplicaEnforcesRules(t *testing.T) {
+	f := newFarm(t, access.DefaultRights, htpasswd(t, "alice", "a"))
+	f.lagging = true
 	p := f.voter()
+
 	for range 2 {
-		if err := p.Allow(t.Context(), request(auth.Caller{Local: true}, "app", auth.Write)); !errors.Is(err,
-			oci.ErrUnauthorized) {
-			t.Errorf("a push without a login = %v; want unauthorized", err)
+		err := p.Allow(t.Context(), request(auth.Caller{Local: true}, "app", auth.Write))
+		if !errors.Is(err, oci.ErrUnauthorized) {
+			t.Errorf("Allow(anonymous write) = %v; want ErrUnauthorized", err)
 		}
 	}
+
 	f.set(access.RightsKey, "")
 	if err := p.Allow(t.Context(), request(auth.Caller{Local: true}, "app", auth.Write)); err != nil {
-		t.Errorf("a push without a login after access control has ended = %v; want nil", err)
+		t.Errorf("Allow(anonymous write) after disabling access control = %v; want nil", err)
 	}
 }
 
-func TestFailedLoginsDelayTheNextOnesOfTheSameUserAndAddress(t *testing.T) {
+func TestLoginDelayIsPerUserAndAddress(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		p := newFarm(t, access.DefaultRights, line(t, "alice", "a"), line(t, "bob", "b")).voter()
+		p := newFarm(t, access.DefaultRights, htpasswd(t, "alice", "a"), htpasswd(t, "bob", "b")).voter()
 		took := func(c auth.Caller) time.Duration {
 			begin := time.Now()
 			_ = p.Login(t.Context(), c)
 			return time.Since(begin)
 		}
+
 		for i, want := range []string{"0s", "250ms", "500ms", "1s", "2s", "4s", "4s", "4s"} {
-			if got := took(from("alice", fmt.Sprint(i))); got.String() != want {
+			if got := took(caller("alice", fmt.Sprint(i))); got.String() != want {
 				t.Errorf("failed login %d took %v; want %s", i+1, got, want)
 			}
 		}
-		elsewhere := from("alice", "wrong there, too")
+
+		elsewhere := caller("alice", "wrong there, too")
 		elsewhere.Address = netip.MustParseAddr("10.0.0.8")
 		if got := took(elsewhere); got != 0 {
-			t.Errorf("the same user from elsewhere took %v; want 0", got)
+			t.Errorf("login from another address took %v; want no delay", got)
 		}
-		if got := took(from("bob", "b")); got != 0 {
-			t.Errorf("another user took %v; want 0", got)
+		if got := took(caller("bob", "b")); got != 0 {
+			t.Errorf("login as another user took %v; want no delay", got)
 		}
-		if got := took(from("alice", "a")); got != 4*time.Second {
-			t.Errorf("the right password after failed ones took %v; want 4s", got)
+
+		if got := took(caller("alice", "a")); got != 4*time.Second {
+			t.Errorf("valid login after failed attempts took %v; want 4s", got)
 		}
-		_, _ = took(from("alice", "x")), took(from("alice", "y"))
-		if got := took(from("alice", "a")); got != 0 {
-			t.Errorf("a remembered login took %v; want 0", got)
+
+		_ = took(caller("alice", "x"))
+		_ = took(caller("alice", "y"))
+		if got := took(caller("alice", "a")); got != 0 {
+			t.Errorf("cached login took %v; want no delay", got)
 		}
+
 		time.Sleep(15 * time.Minute)
-		if got := took(from("alice", "z")); got != 0 {
-			t.Errorf("15 minutes later a failed login took %v; want 0", got)
+		if got := took(caller("alice", "z")); got != 0 {
+			t.Errorf("failed login after 15 idle minutes took %v; want no delay", got)
 		}
 	})
 }
 
-func TestAnotherHostCannotTryOutPasswordsAgainstRememberedLogins(t *testing.T) {
+// An attacker on another host must not be able to avoid the login delay by testing guesses against cached credentials.
+func TestLoginDelayNotBypassedByCache(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		p := newFarm(t, access.DefaultRights, line(t, "alice", "99")).voter()
+		p := newFarm(t, access.DefaultRights, htpasswd(t, "alice", "99")).voter()
 		if err := p.Login(t.Context(), auth.Caller{Authorization: basic("alice", "99"), Local: true}); err != nil {
 			t.Fatal(err)
 		}
+
 		begin := time.Now()
 		for i := range 100 {
-			ctx, cancel := context.WithTimeout(t.Context(), time.Millisecond) // the attacker waits for no delay
-			if p.Login(ctx, from("alice", fmt.Sprint(i))) == nil {
-				t.Errorf("guess %d has found the password after %v; want it delayed", i+1, time.Since(begin))
+			ctx, cancel := context.WithTimeout(t.Context(), time.Millisecond) // the attacker abandons delayed attempts
+			if p.Login(ctx, caller("alice", fmt.Sprint(i))) == nil {
+				t.Errorf("password guess %d succeeded after %v; want it to be delayed", i+1, time.Since(begin))
 			}
 			cancel()
 		}
 	})
 }
 
-func TestUnknownUsersAreDelayedAsKnownOnes(t *testing.T) {
+func TestLoginDelayAppliesToUnknownUsers(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		p := newFarm(t, access.DefaultRights, line(t, "alice", "a")).voter()
+		p := newFarm(t, access.DefaultRights, htpasswd(t, "alice", "a")).voter()
+
 		took := map[string][]time.Duration{}
 		for _, user := range []string{"alice", "nobody"} {
 			for i := range 6 {
 				begin := time.Now()
-				err := p.Login(t.Context(), from(user, fmt.Sprint("wrong", i)))
+				err := p.Login(t.Context(), caller(user, fmt.Sprint("wrong", i)))
 				took[user] = append(took[user], time.Since(begin))
 				if !errors.Is(err, oci.ErrUnauthorized) {
-					t.Errorf("Login = %v; want unauthorized", err)
+					t.Errorf("Login() = %v; want ErrUnauthorized", err)
 				}
 			}
 		}
+
 		if !slices.Equal(took["alice"], took["nobody"]) || took["nobody"][5] == 0 {
-			t.Errorf("failed logins took %v for a user, %v for nobody", took["alice"], took["nobody"])
+			t.Errorf("failed logins took %v for a known user and %v for an unknown user; want equal, nonzero delays",
+				took["alice"], took["nobody"])
 		}
 	})
 }
 
-// cpuTime returns the CPU time of this process, which does not grow while a busy machine keeps it waiting.
+// cpuTime returns the CPU time that this process has used. Unlike wall time, it excludes time spent waiting for a CPU.
 func cpuTime(t *testing.T) time.Duration {
 	t.Helper()
 	var now unix.Timespec
@@ -213,32 +233,34 @@ func cpuTime(t *testing.T) time.Duration {
 	return time.Duration(now.Nano())
 }
 
-// The cost of the hash is far above that of all other work.
-func TestAnUnknownUserCostsAsMuchAsAKnownOne(t *testing.T) {
+// Timing must not reveal whether a user exists. The test uses a bcrypt cost at which hashing dominates the CPU time.
+func TestGrantTimingDoesNotRevealUsers(t *testing.T) {
 	hash, err := bcrypt.GenerateFromPassword([]byte("a"), 7)
 	if err != nil {
 		t.Fatal(err)
 	}
 	a := newFarm(t, access.DefaultRights, "alice:"+string(hash)+"\n").authority()
+
 	fastest := func(user string) time.Duration {
 		best := time.Hour
 		for i := range 4 {
 			begin := cpuTime(t)
 			if g, err := a.Grant(t.Context(), "n1", basic(user, fmt.Sprint("wrong", i))); err != nil || !g.Wrong {
-				t.Fatalf("Grant = %+v, %v; want a wrong login", g, err)
+				t.Fatalf("Grant() = %+v, %v; want Wrong = true", g, err)
 			}
 			best = min(best, cpuTime(t)-begin)
 		}
 		return best
 	}
+
 	if known, unknown := fastest("alice"), fastest("nobody"); unknown < known/10 || known < unknown/10 {
-		t.Errorf("a wrong password takes %v, an unknown user %v; want about the same", known, unknown)
+		t.Errorf("Grant() took %v for a known user and %v for an unknown user; want at most a 10x gap", known, unknown)
 	}
 }
 
-func TestAMemberCannotTryOutPasswordsQuickly(t *testing.T) {
+func TestGrantRateLimitIsPerMember(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		a := newFarm(t, access.DefaultRights, line(t, "alice", "a"), line(t, "bob", "b")).authority()
+		a := newFarm(t, access.DefaultRights, htpasswd(t, "alice", "a"), htpasswd(t, "bob", "b")).authority()
 		grant := func(node, user, password string) access.Grant {
 			g, err := a.Grant(t.Context(), node, basic(user, password))
 			if err != nil {
@@ -246,6 +268,7 @@ func TestAMemberCannotTryOutPasswordsQuickly(t *testing.T) {
 			}
 			return g
 		}
+
 		grant("thief", "bob", "b")
 		checked := 0
 		for i := range 1000 {
@@ -254,94 +277,103 @@ func TestAMemberCannotTryOutPasswordsQuickly(t *testing.T) {
 			}
 		}
 		if checked > 60 {
-			t.Errorf("%d of 1000 passwords were checked at once; want at most 60", checked)
+			t.Errorf("Grant() checked %d of 1000 passwords in one burst; want at most 60", checked)
 		}
+
 		if g := grant("thief", "alice", "a"); g.User != "" {
-			t.Error("the right password is accepted after too many wrong ones")
+			t.Error("Grant() accepted a new login from a rate-limited member; want it rejected")
 		}
 		if g := grant("thief", "bob", "b"); g.User != "bob" {
-			t.Errorf("a remembered login of the same member gives %+v; want it accepted", g)
+			t.Errorf("Grant() with previously verified credentials = %+v; want user bob", g)
 		}
 		if g := grant("other", "alice", "a"); g.User != "alice" {
-			t.Errorf("a login through another member gives %+v; want it accepted", g)
+			t.Errorf("Grant() through another member = %+v; want user alice", g)
 		}
+
 		time.Sleep(time.Second)
 		if g := grant("thief", "alice", "x"); !g.Wrong {
-			t.Errorf("a second later a login gives %+v; want it checked", g)
+			t.Errorf("Grant() with a wrong password after 1s = %+v; want Wrong = true", g)
 		}
 	})
 }
 
-func TestAMemberCannotTryOutPasswordsAgainstRememberedLogins(t *testing.T) {
+// A compromised member must not be able to avoid the rate limit by testing guesses against cached credentials.
+func TestGrantRateLimitNotBypassedByCache(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		a := newFarm(t, access.DefaultRights, line(t, "alice", "999")).authority()
+		a := newFarm(t, access.DefaultRights, htpasswd(t, "alice", "999")).authority()
 		if g, err := a.Grant(t.Context(), "honest", basic("alice", "999")); g.User != "alice" {
-			t.Fatal(g, err)
+			t.Fatalf("Grant() = %+v, %v; want user alice", g, err)
 		}
+
 		for i := range 1000 {
 			if g, _ := a.Grant(t.Context(), "thief", basic("alice", fmt.Sprint(i))); g.User != "" {
-				t.Errorf("guess %d within one second has found the password; want at most 60 checked", i+1)
+				t.Errorf("password guess %d succeeded; want rate limiting after 60 guesses", i+1)
 			}
 		}
 	})
 }
 
-func TestAMemberThatGuessesDoesNotKeepOthersWaiting(t *testing.T) {
-	hash, err := bcrypt.GenerateFromPassword([]byte("a"), 9) // slow enough that all guesses wait in a queue
+func TestLoginFloodDoesNotStarveOtherMembers(t *testing.T) {
+	hash, err := bcrypt.GenerateFromPassword([]byte("a"), 9) // this cost is high enough to make the guesses queue up
 	if err != nil {
 		t.Fatal(err)
 	}
 	a := newFarm(t, access.DefaultRights, "alice:"+string(hash)+"\n").authority()
+
 	ctx, cancel := context.WithCancel(t.Context())
 	var guesses sync.WaitGroup
 	var checked atomic.Int32
-	const most = 50
-	for i := range most {
+	const numGuesses = 50
+	for i := range numGuesses {
 		guesses.Go(func() {
 			if _, err := a.Grant(ctx, "thief", basic("alice", fmt.Sprint(i))); err == nil {
 				checked.Add(1)
 			}
 		})
 	}
-	for checked.Load() == 0 { // until they wait
+	for checked.Load() == 0 { // give the guesses time to queue up
 		runtime.Gosched()
 	}
+
 	if g, err := a.Grant(t.Context(), "other", basic("alice", "a")); err != nil || g.User != "alice" {
-		t.Errorf("Grant through another member = %+v, %v; want it accepted", g, err)
+		t.Errorf("Grant() through another member = %+v, %v; want user alice", g, err)
 	}
-	if n := checked.Load(); n > most/2 {
-		t.Errorf("the login through another member waited for %d of %d guesses; want a few", n, most)
+	if n := checked.Load(); n > numGuesses/2 {
+		t.Errorf("Grant() through another member waited for %d of %d guesses; want at most half", n, numGuesses)
 	}
+
 	cancel()
 	guesses.Wait()
 }
 
-func TestGuessesAtTheSameTimeAreDelayedToo(t *testing.T) {
+func TestLoginDelayAppliesToParallelGuesses(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		p := newFarm(t, access.DefaultRights, line(t, "alice", "a")).voter()
+		p := newFarm(t, access.DefaultRights, htpasswd(t, "alice", "a")).voter()
 		for i := range 6 {
-			_ = p.Login(t.Context(), from("alice", fmt.Sprint("wrong", i)))
+			_ = p.Login(t.Context(), caller("alice", fmt.Sprint("wrong", i)))
 		}
+
 		begin := time.Now()
 		var wg sync.WaitGroup
 		var mu sync.Mutex
-		checked, refused := 0, 0
+		checked, rejected := 0, 0
 		for i := range 100 {
 			wg.Go(func() {
-				err := p.Login(t.Context(), from("alice", fmt.Sprint("more", i)))
+				err := p.Login(t.Context(), caller("alice", fmt.Sprint("more", i)))
 				mu.Lock()
 				defer mu.Unlock()
-				if _, many := errors.AsType[*auth.TooManyLoginsError](err); many {
-					refused++
+				if _, limited := errors.AsType[*auth.TooManyLoginsError](err); limited {
+					rejected++
 				} else {
 					checked++
 				}
 			})
 		}
 		wg.Wait()
-		if took := time.Since(begin); checked > 2 || checked+refused != 100 || took > 10*time.Second {
-			t.Errorf("%d of 100 guesses at once were checked, %d refused, in %v; want at most 2 within 10s",
-				checked, refused, took)
+
+		if took := time.Since(begin); checked > 2 || checked+rejected != 100 || took > 10*time.Second {
+			t.Errorf("100 concurrent logins: %d checked and %d rate-limited in %v; want at most 2 checked within 10s",
+				checked, rejected, took)
 		}
 	})
 }
@@ -350,146 +382,162 @@ func TestGuessesAtTheSameTimeAreDelayedToo(t *testing.T) {
 type remoteVoter struct {
 	*access.Authority
 	mu    sync.Mutex
-	asked int
+	calls int
 	down  error
 }
 
-func (v *remoteVoter) ask(ctx context.Context, login auth.Credential) (access.Grant, bool, error) {
+func (v *remoteVoter) fetchGrant(ctx context.Context, creds auth.Credential) (access.Grant, bool, error) {
 	v.mu.Lock()
-	v.asked++
+	v.calls++
 	down := v.down
 	v.mu.Unlock()
 	if down != nil {
 		return access.Grant{}, false, down
 	}
+
 	time.Sleep(time.Millisecond)
-	g, err := v.Grant(ctx, "n2", login)
+	g, err := v.Grant(ctx, "n2", creds)
 	return g, false, err
 }
 
-func (v *remoteVoter) set(down error) {
+func (v *remoteVoter) failWith(down error) {
 	v.mu.Lock()
 	defer v.mu.Unlock()
 	v.down = down
 }
 
-// remote returns the Policy of a node that is no voter, and the voter that it asks.
+// remote returns the Policy of a non-voting node and the voter from which it fetches grants.
 func (f *farm) remote() (*access.Policy, *remoteVoter) {
 	v := &remoteVoter{Authority: f.authority()}
-	return access.NewPolicy("farm.internal", v.ask, slog.New(slog.DiscardHandler)), v
+	return access.NewPolicy("farm.internal", v.fetchGrant, slog.New(slog.DiscardHandler)), v
 }
 
-func TestEqualLoginsAtTheSameTimeAreOneQuestion(t *testing.T) {
+func TestGrantCacheCoalescesRequests(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		p, voter := newFarm(t, access.DefaultRights, line(t, "alice", "a")).remote()
+		p, voter := newFarm(t, access.DefaultRights, htpasswd(t, "alice", "a")).remote()
+
 		var wg sync.WaitGroup
 		for range 200 {
 			wg.Go(func() {
-				if err := p.Allow(t.Context(), request(from("alice", "a"), "app", auth.Write)); err != nil {
+				if err := p.Allow(t.Context(), request(caller("alice", "a"), "app", auth.Write)); err != nil {
 					t.Errorf("Allow = %v; want nil", err)
 				}
 			})
 		}
 		wg.Wait()
-		if voter.asked != 1 {
-			t.Errorf("the voter was asked %d times; want once", voter.asked)
+
+		if voter.calls != 1 {
+			t.Errorf("voter received %d requests; want 1", voter.calls)
 		}
 	})
 }
 
-func TestALoginWhoseRequestEndsIsTakenOverByAnother(t *testing.T) {
+// Concurrent logins with the same credentials share one check. If the first login is cancelled, another takes over.
+func TestSharedLoginSurvivesCancellation(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		p := newFarm(t, access.DefaultRights, line(t, "alice", "a")).voter()
+		p := newFarm(t, access.DefaultRights, htpasswd(t, "alice", "a")).voter()
 		for i := range 4 {
-			_ = p.Login(t.Context(), from("alice", fmt.Sprint("wrong", i)))
+			_ = p.Login(t.Context(), caller("alice", fmt.Sprint("wrong", i)))
 		}
+
 		ctx, cancel := context.WithCancel(t.Context())
 		first, second := make(chan error, 1), make(chan error, 1)
-		go func() { first <- p.Login(ctx, from("alice", "a")) }()
+		go func() { first <- p.Login(ctx, caller("alice", "a")) }()
 		synctest.Wait()
-		go func() { second <- p.Login(t.Context(), from("alice", "a")) }()
+		go func() { second <- p.Login(t.Context(), caller("alice", "a")) }()
 		synctest.Wait()
+
 		cancel()
 		if err := <-first; !errors.Is(err, context.Canceled) {
-			t.Errorf("the cancelled request got %v; want that it was cancelled", err)
+			t.Errorf("cancelled Login() = %v; want context.Canceled", err)
 		}
 		if err := <-second; err != nil {
-			t.Errorf("the other request got %v; want the login", err)
+			t.Errorf("second Login() = %v; want nil", err)
 		}
 	})
 }
 
-func TestTheAnswerOfAnotherNodeIsUsedForTwoMinutesAndForADayWithoutAVoter(t *testing.T) {
+// A grant from another node is cached for two minutes. While no voter is reachable, it allows reads for up to a day.
+func TestGrantCacheExpiry(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		f := newFarm(t, access.DefaultRights, line(t, "alice", "a"))
+		f := newFarm(t, access.DefaultRights, htpasswd(t, "alice", "a"))
 		p, voter := f.remote()
-		read := func() error { return p.Allow(t.Context(), request(from("alice", "a"), "app", auth.Read)) }
-		write := func() error { return p.Allow(t.Context(), request(from("alice", "a"), "app", auth.Write)) }
+		read := func() error { return p.Allow(t.Context(), request(caller("alice", "a"), "app", auth.Read)) }
+		write := func() error { return p.Allow(t.Context(), request(caller("alice", "a"), "app", auth.Write)) }
 		if err := write(); err != nil {
 			t.Fatal(err)
 		}
+
 		down := errors.New("no voter answers")
-		voter.set(down)
+		voter.failWith(down)
 		for _, wait := range []time.Duration{0, 2 * time.Minute, time.Hour, 22 * time.Hour} {
 			time.Sleep(wait)
 			if err := read(); err != nil {
-				t.Errorf("after further %v without a voter: %v; want the last answer", wait, err)
+				t.Errorf("read after another %v without a voter = %v; want nil", wait, err)
 			}
 		}
 		if err := p.Allow(t.Context(), request(auth.Caller{}, "app", auth.Read)); !errors.Is(err, down) {
-			t.Errorf("a new login without a voter: %v; want %v", err, down)
+			t.Errorf("uncached read without a voter = %v; want %v", err, down)
 		}
+
 		time.Sleep(time.Hour)
 		if err := read(); !errors.Is(err, down) {
-			t.Errorf("after a day without a voter: %v; want %v", err, down)
+			t.Errorf("read after a day without a voter = %v; want %v", err, down)
 		}
-		voter.set(nil)
+
+		voter.failWith(nil)
 		if err := write(); err != nil {
 			t.Error(err)
 		}
+
 		f.set(access.UserKeys+"alice", "")
 		if err := write(); err != nil {
-			t.Errorf("directly after the user was removed: %v; want the last answer", err)
+			t.Errorf("write immediately after removing the user = %v; want nil because the grant is cached", err)
 		}
+
 		time.Sleep(2 * time.Minute)
 		if err := write(); !errors.Is(err, oci.ErrUnauthorized) {
-			t.Errorf("two minutes later: %v; want unauthorized", err)
+			t.Errorf("write 2m after removing the user = %v; want ErrUnauthorized", err)
 		}
 	})
 }
 
-func TestAGrantSurvivesJSON(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) { // failed logins wait
+func TestGrantJSONRoundTrip(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) { // virtual time skips the delay after failed logins
 		service := newTokenService(t)
 		const rules = `rules: [{match: farm.internal/team/*, who: [alice, bob], allow: [read, write]}, ` +
 			`{match: "*", who: "*", allow: read}]`
-		f := newFarm(t, rules+"\n"+tokenDocument(service.keys()), line(t, "alice", "a"))
+		f := newFarm(t, rules+"\n"+tokenDocument(service.keys()), htpasswd(t, "alice", "a"))
 		a := f.authority()
-		for _, login := range []auth.Credential{
+
+		for _, creds := range []auth.Credential{
 			"", basic("alice", "a"), basic("alice", "b"), service.token(grant("x/y", []string{"push"})),
 		} {
-			g, err := a.Grant(t.Context(), "n1", login)
+			g, err := a.Grant(t.Context(), "n1", creds)
 			if err != nil {
 				t.Fatal(err)
 			}
+
 			raw, err := json.Marshal(g)
 			if err != nil {
 				t.Fatal(err)
 			}
 			if strings.Contains(string(raw), "bob") {
-				t.Errorf("the grant names another user: %s", raw)
+				t.Errorf("encoded grant reveals another user's name: %s", raw)
 			}
+
 			remote := access.NewPolicy("farm.internal",
 				func(context.Context, auth.Credential) (got access.Grant, isLocal bool, err error) {
 					return got, true, json.Unmarshal(raw, &got)
 				}, slog.New(slog.DiscardHandler))
 			local := f.voter()
+
 			for _, path := range []string{"team/app", "x/y", "other"} {
 				for _, action := range []auth.Action{auth.Read, auth.Write, auth.Delete, auth.List} {
-					r := request(auth.Caller{Authorization: login}, path, action)
-					if got, want := remote.Allow(t.Context(), r), local.Allow(t.Context(),
-						r); fmt.Sprint(got) != fmt.Sprint(want) {
-						t.Errorf("%v of %s: %v after JSON; want %v", action, path, got, want)
+					r := request(auth.Caller{Authorization: creds}, path, action)
+					got, want := remote.Allow(t.Context(), r), local.Allow(t.Context(), r)
+					if fmt.Sprint(got) != fmt.Sprint(want) {
+						t.Errorf("Allow(%v, %s) after a JSON round trip = %v; want %v", action, path, got, want)
 					}
 				}
 			}
@@ -497,30 +545,34 @@ func TestAGrantSurvivesJSON(t *testing.T) {
 	})
 }
 
-// A node decodes the Grants that voters send. What it accepts means the same after it was encoded again.
+// Voters send Grants to other nodes as JSON. Any Grant that decodes must yield the same decisions after a round trip.
 func FuzzGrant(f *testing.F) {
 	f.Add(`{"open":true}`)
 	f.Add(`{"wrong":true,"realm":"https://a","service":"b"}`)
 	f.Add(`{"user":"alice","rules":[{"match":"team/*","who":["anonymous"],"allow":3}]}`)
 	f.Add(`{"token":{"catalog":true,"until":"2026-01-01T00:00:00Z"},"retry_after":5}`)
+
 	f.Fuzz(func(t *testing.T, text string) {
 		var first, second access.Grant
 		if json.Unmarshal([]byte(text), &first) != nil {
 			return
 		}
+
 		raw, err := json.Marshal(first)
 		if err != nil {
-			t.Fatalf("Marshal(%+v) = %v", first, err)
+			t.Fatalf("Marshal(%+v) failed: %v", first, err)
 		}
 		if json.Unmarshal(raw, &second) != nil {
-			return // a rule has no pattern, and so matches nothing
+			return // a rule without a pattern cannot be decoded again, but it matches nothing anyway
 		}
+
 		decisions := func(g access.Grant) (all []string) {
 			p := access.NewPolicy("farm.internal", func(
 				context.Context, auth.Credential,
 			) (access.Grant, bool, error) {
 				return g, true, nil
 			}, slog.New(slog.DiscardHandler))
+
 			for _, path := range []string{"team/app", "other"} {
 				for _, action := range []auth.Action{auth.Read, auth.Write, auth.Delete, auth.List} {
 					all = append(all, fmt.Sprint(p.Allow(t.Context(), request(auth.Caller{}, path, action)),
@@ -529,13 +581,14 @@ func FuzzGrant(f *testing.F) {
 			}
 			return all
 		}
+
 		if a, b := decisions(first), decisions(second); !slices.Equal(a, b) {
-			t.Errorf("%s decides %q; encoded again, %q", text, a, b)
+			t.Errorf("grant %s yields decisions %q before a JSON round trip and %q after; want no change", text, a, b)
 		}
 	})
 }
 
-func TestInvalidRightsAreRefused(t *testing.T) {
+func TestCheckRightsValidatesSyntax(t *testing.T) {
 	for text, want := range map[string]string{
 		"rules: [{match: a, who: [b]}]":             "rule 1: a rule requires the keys `match`, `who` and `allow`",
 		"rules: [{match: a*, who: b, allow: read}]": "rule 1: invalid pattern",
@@ -557,11 +610,12 @@ func TestInvalidRightsAreRefused(t *testing.T) {
 		"[":   "",
 		"a b": "",
 	} {
-		if err := access.CheckRights("farm.internal", []byte(text)); err == nil ||
-			!strings.Contains(err.Error(), want) {
+		err := access.CheckRights("farm.internal", []byte(text))
+		if err == nil || !strings.Contains(err.Error(), want) {
 			t.Errorf("CheckRights(%s) = %v; want an error with %q", text, err, want)
 		}
 	}
+
 	for _, text := range []string{
 		access.DefaultRights, "", "{}", "rules:",
 		`{"rules":[{"match":"farm.internal/a/*","who":"b","allow":["read"]}]}`,
@@ -576,23 +630,25 @@ func FuzzRights(f *testing.F) {
 	f.Add(access.DefaultRights)
 	f.Add("rules: [{match: farm.internal/a, who: [b, '*'], allow: [read, write, delete]}]\n" +
 		"token: {realm: 'https://a', service: s, issuer: i, keys: k}")
+
 	f.Fuzz(func(t *testing.T, text string) {
 		if access.CheckRights("farm.internal", []byte(text)) != nil {
 			return
 		}
 		farm := newFarm(t, text)
 		if _, err := farm.authority().Grant(t.Context(), "n1", ""); err != nil {
-			t.Errorf("Grant with rights that were accepted: %v", err)
+			t.Errorf("Grant() failed with rules that CheckRights accepted: %v", err)
 		}
 	})
 }
 
 func BenchmarkRememberedLogin(b *testing.B) {
-	f := newFarm(b, access.DefaultRights, line(b, "alice", "a"))
+	f := newFarm(b, access.DefaultRights, htpasswd(b, "alice", "a"))
 	remote, _ := f.remote()
+
 	for name, p := range map[string]*access.Policy{"voter": f.voter(), "other": remote} {
 		b.Run(name, func(b *testing.B) {
-			r := request(from("alice", "a"), "app", auth.Write)
+			r := request(caller("alice", "a"), "app", auth.Write)
 			b.ReportAllocs()
 			for b.Loop() {
 				if err := p.Allow(b.Context(), r); err != nil {

@@ -29,23 +29,24 @@ func pattern(t testing.TB, text string) auth.Pattern {
 	return p
 }
 
-// A farm has users and rights in memory, as the catalog has them.
+// farm is an in-memory fake of the catalog settings that hold users and access rules.
 type farm struct {
-	began time.Time
+	started time.Time
 
 	mu       sync.Mutex
 	settings map[string]string
-	lags     bool         // the replica has no settings: stale reads find none
-	written  int          // number of calls of SetSetting
-	listed   atomic.Int64 // number of calls of Settings
-	refusal  error        // the result of SetSetting, if it is not nil
+	lagging  bool         // if true, stale reads return no settings
+	written  int          // number of successful SetSetting calls
+	listed   atomic.Int64 // number of Settings calls
+	writeErr error        // if non-nil, SetSetting fails with this error
 }
 
-// newFarm returns a farm with the given document of rights, "" for none, and users as lines of a htpasswd file.
-func newFarm(t testing.TB, rights string, users ...string) *farm {
+// newFarm returns a farm with the given YAML access rules and htpasswd lines. Empty rules disable access control.
+func newFarm(t testing.TB, rules string, users ...string) *farm {
 	t.Helper()
-	f := &farm{began: time.Now(), settings: map[string]string{}}
-	f.set(access.RightsKey, rights)
+	f := &farm{started: time.Now(), settings: map[string]string{}}
+	f.set(access.RightsKey, rules)
+
 	for _, text := range users {
 		parsed, err := access.ParseHtpasswd([]byte(text))
 		if err != nil {
@@ -68,7 +69,7 @@ func (f *farm) set(key, value string) {
 func (f *farm) Setting(_ context.Context, key string, stale bool) ([]byte, error) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	if stale && f.lags {
+	if stale && f.lagging {
 		return nil, nil
 	}
 	return []byte(f.settings[key]), nil
@@ -88,9 +89,10 @@ func (f *farm) Settings(_ context.Context, prefix string, _ bool) (map[string][]
 func (f *farm) SetSetting(ctx context.Context, key string, value []byte) error {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	if err := errors.Join(f.refusal, ctx.Err()); err != nil {
+	if err := errors.Join(f.writeErr, ctx.Err()); err != nil {
 		return err
 	}
+
 	f.written++
 	if value == nil {
 		delete(f.settings, key)
@@ -109,39 +111,39 @@ func (f *farm) keys(prefix string) []string {
 	})
 }
 
-// writes returns how many settings were written since the start.
+// writes returns the number of successful SetSetting calls.
 func (f *farm) writes() int {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	return f.written
 }
 
-// refuseWrites makes all further writes of settings fail with err, unless that is nil.
-func (f *farm) refuseWrites(err error) {
+// failWrites makes subsequent SetSetting calls fail with err. A nil error lets them succeed again.
+func (f *farm) failWrites(err error) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	f.refusal = err
+	f.writeErr = err
 }
 
 // age returns how long the farm has existed.
-func (f *farm) age() time.Duration { return time.Since(f.began) }
+func (f *farm) age() time.Duration { return time.Since(f.started) }
 
 func (f *farm) authority() *access.Authority {
 	return access.NewAuthority("farm.internal", f, func() bool { return true }, slog.New(slog.DiscardHandler))
 }
 
-// voter returns the Policy of a node that is a voter itself.
+// voter returns the Policy of a catalog voter, which checks credentials locally.
 func (f *farm) voter() *access.Policy {
 	authority := f.authority()
 	return access.NewPolicy("farm.internal",
-		func(ctx context.Context, login auth.Credential) (access.Grant, bool, error) {
-			g, err := authority.Grant(ctx, "n1", login)
+		func(ctx context.Context, creds auth.Credential) (access.Grant, bool, error) {
+			g, err := authority.Grant(ctx, "n1", creds)
 			return g, true, err
 		}, slog.New(slog.DiscardHandler))
 }
 
-// document returns a document of rights with these rules.
-func document(rules ...access.Rule) string {
+// rulesYAML formats access rules as a YAML document.
+func rulesYAML(rules ...access.Rule) string {
 	var text strings.Builder
 	text.WriteString("rules:\n")
 	for _, r := range rules {
@@ -155,95 +157,103 @@ func document(rules ...access.Rule) string {
 	return text.String()
 }
 
-// request returns the request of a caller for a hosted repository.
+// request returns a request by c to perform action on the hosted repository at path.
 func request(c auth.Caller, path string, action auth.Action) auth.Request {
 	return auth.Request{Caller: c, Repository: oci.Repository{Upstream: "farm.internal", Path: path}, Action: action}
 }
 
 const all = auth.Read | auth.Write | auth.Delete
 
-func TestWithoutUsersLoopbackMayDoAllAndOthersMayRead(t *testing.T) {
+// In a farm without users, loopback clients have full access and other clients can only read.
+func TestPolicyWithoutUsersDeniesRemoteWrites(t *testing.T) {
 	p := newFarm(t, "").voter()
-	for _, authorization := range []auth.Credential{"", basic("a", "b"), "Bearer x"} { // of whatever registry
-		local, remote := auth.Caller{Authorization: authorization, Local: true}, auth.Caller{
-			Authorization: authorization,
-		}
+	for _, authorization := range []auth.Credential{"", basic("a", "b"), "Bearer x"} { // credentials are ignored
+		local := auth.Caller{Authorization: authorization, Local: true}
+		remote := auth.Caller{Authorization: authorization}
+
 		for _, action := range []auth.Action{auth.Read, auth.List, auth.Write, auth.Delete} {
 			if err := p.Allow(t.Context(), request(local, "team/app", action)); err != nil {
-				t.Errorf("%v over loopback: %v", action, err)
+				t.Errorf("Allow(%v) over loopback = %v; want nil", action, err)
 			}
+
 			err := p.Allow(t.Context(), request(remote, "team/app", action))
 			reading := action == auth.Read || action == auth.List
 			if (err == nil) != reading || p.Everywhere(t.Context(), remote, action) != reading {
-				t.Errorf("%v from elsewhere: %v", action, err)
+				t.Errorf("remote Allow(%v) = %v; want Allow and Everywhere to permit only read and list", action, err)
 			}
 			if !reading && (!errors.Is(err, oci.ErrDenied) || !strings.Contains(err.Error(), "p2pctl user add")) {
-				t.Errorf("%v from elsewhere: %v; want denied, and what to set", action, err)
+				t.Errorf("remote Allow(%v) = %v; want ErrDenied with advice to run p2pctl user add", action, err)
 			}
 		}
+
 		if err := p.Login(t.Context(), remote); err != nil {
-			t.Errorf("Login where there is nobody to log in as: %v", err)
+			t.Errorf("Login() in a farm without users = %v; want nil", err)
 		}
 	}
 }
 
-func TestWithUsersEverybodyReadsAndUsersWriteOnEveryAddress(t *testing.T) {
-	p := newFarm(t, access.DefaultRights, line(t, "alice", "a")).voter()
+// Under the default rules, any client can read and only users can write, regardless of the client's address.
+func TestPolicyWithUsersDeniesAnonymousWrites(t *testing.T) {
+	p := newFarm(t, access.DefaultRights, htpasswd(t, "alice", "a")).voter()
 	for _, local := range []bool{true, false} {
-		nobody, alice := auth.Caller{Local: local}, auth.Caller{Local: local, Authorization: basic("alice", "a")}
+		anonymous := auth.Caller{Local: local}
+		alice := auth.Caller{Local: local, Authorization: basic("alice", "a")}
 		for action, open := range map[auth.Action]bool{
 			auth.Read:   true,
 			auth.List:   true,
 			auth.Write:  false,
 			auth.Delete: false,
 		} {
-			if err := p.Allow(t.Context(), request(nobody, "team/app", action)); (err == nil) != open ||
-				!open && !errors.Is(err, oci.ErrUnauthorized) {
-				t.Errorf("%v by nobody, local %v: %v", action, local, err)
+			err := p.Allow(t.Context(), request(anonymous, "team/app", action))
+			if (err == nil) != open || !open && !errors.Is(err, oci.ErrUnauthorized) {
+				t.Errorf("anonymous Allow(%v, local=%v) = %v; want nil for read and list, otherwise ErrUnauthorized",
+					action, local, err)
 			}
-			if err := p.Allow(t.Context(), request(alice, "team/app", action)); err != nil ||
-				!p.Everywhere(t.Context(), alice, action) {
-				t.Errorf("%v by a user, local %v: %v", action, local, err)
+
+			err = p.Allow(t.Context(), request(alice, "team/app", action))
+			if err != nil || !p.Everywhere(t.Context(), alice, action) {
+				t.Errorf("Allow(%v, local=%v) as alice = %v; want nil and Everywhere() = true", action, local, err)
 			}
 		}
 	}
 }
 
-func TestWrongCredentialsAreRefusedWhereNoneAreNeeded(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) { // failed logins wait
-		p := newFarm(t, access.DefaultRights, line(t, "alice", "a")).voter()
+// Invalid credentials are rejected even for repositories that allow anonymous access.
+func TestPolicyRejectsInvalidCredentials(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) { // virtual time skips the delay after failed logins
+		p := newFarm(t, access.DefaultRights, htpasswd(t, "alice", "a")).voter()
 		for _, authorization := range []auth.Credential{basic("alice", "b"), "Bearer x"} {
-			// Under other names, a token may be an upstream's.
+			// Send the token to the farm's own host name. A token sent to a mirror may be meant for an upstream.
 			c := auth.Caller{Authorization: authorization, UsesFarmName: authorization == "Bearer x"}
 			if err := p.Allow(t.Context(), request(c, "team/app", auth.Read)); !errors.Is(err, oci.ErrUnauthorized) {
-				t.Errorf("Allow by wrong credentials: %v; want unauthorized", err)
+				t.Errorf("Allow() with invalid credentials = %v; want ErrUnauthorized", err)
 			}
 			if p.Everywhere(t.Context(), c, auth.Read) {
-				t.Error("Everywhere by wrong credentials")
+				t.Error("Everywhere() with invalid credentials = true; want false")
 			}
 			if err := p.Login(t.Context(), c); !errors.Is(err, oci.ErrUnauthorized) {
-				t.Errorf("Login by wrong credentials: %v; want unauthorized", err)
+				t.Errorf("Login() with invalid credentials = %v; want ErrUnauthorized", err)
 			}
 		}
 	})
 }
 
-func TestAPasswordIsAskedForByTheFarmsOwnNameAlone(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) { // failed logins wait
-		p := newFarm(t, access.DefaultRights, line(t, "alice", "a")).voter()
+func TestBasicChallengeRequiresFarmHostName(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) { // virtual time skips the delay after failed logins
+		p := newFarm(t, access.DefaultRights, htpasswd(t, "alice", "a")).voter()
 		for _, authorization := range []auth.Credential{"", basic("alice", "b"), "Bearer x"} {
-			for own, want := range map[bool]string{true: `Basic realm="farm.internal"`, false: ""} {
-				c := auth.Caller{Authorization: authorization, UsesFarmName: own}
-				for what, err := range map[string]error{
+			for usesFarmName, want := range map[bool]string{true: `Basic realm="farm.internal"`, false: ""} {
+				c := auth.Caller{Authorization: authorization, UsesFarmName: usesFarmName}
+				for op, err := range map[string]error{
 					"Allow": p.Allow(t.Context(), request(c, "team/app", auth.Write)),
 					"Login": p.Login(t.Context(), c),
 				} {
 					unauthorized, ok := errors.AsType[*auth.UnauthorizedError](err)
 					if !ok || unauthorized.Challenge != want {
-						t.Errorf("%s, own name %v: %#v; want challenge %q", what, own, err, want)
+						t.Errorf("%s(UsesFarmName=%v) = %#v; want challenge %q", op, usesFarmName, err, want)
 					}
-					if !own && ok && !strings.Contains(unauthorized.Message, "farm.internal") {
-						t.Errorf("%s by another name: %q; want it said which one to use", what, unauthorized.Message)
+					if !usesFarmName && ok && !strings.Contains(unauthorized.Message, "farm.internal") {
+						t.Errorf("%s() error = %q; want it to mention farm.internal", op, unauthorized.Message)
 					}
 				}
 			}
@@ -251,7 +261,7 @@ func TestAPasswordIsAskedForByTheFarmsOwnNameAlone(t *testing.T) {
 	})
 }
 
-func TestRulesSayWhoMayDoWhatWhere(t *testing.T) {
+func TestPolicyEnforcesRules(t *testing.T) {
 	p := newFarm(t, `
 rules:
 - {match: farm.internal/team/*, who: alice, allow: [read, write, delete]}
@@ -259,112 +269,124 @@ rules:
 - {match: farm.internal/public/app, who: anonymous, allow: read}
 - {match: farm.internal/public/app, who: [bob], allow: write}
 - {match: farm.internal/closed/*, who: [], allow: []}
-`, line(t, "alice", "a"), line(t, "bob", "b"), line(t, "anna", "c")).voter()
-	nobody := auth.Caller{Local: true}
-	alice := from("alice", "a")
-	bob := from("bob", "b")
+`, htpasswd(t, "alice", "a"), htpasswd(t, "bob", "b"), htpasswd(t, "anna", "c")).voter()
+	anonymous := auth.Caller{Local: true}
+	alice := caller("alice", "a")
+	bob := caller("bob", "b")
+
 	for _, c := range []struct {
-		who  auth.Caller
-		path string
-		may  auth.Action
+		who     auth.Caller
+		path    string
+		allowed auth.Action
 	}{
-		{nobody, "team/app", 0},
+		{anonymous, "team/app", 0},
 		{alice, "team/app", all},
 		{bob, "team/app", auth.Read},
-		{nobody, "public/app", auth.Read},
+		{anonymous, "public/app", auth.Read},
 		{bob, "public/app", auth.Read | auth.Write},
 		{alice, "public/app", auth.Read},
-		{nobody, "closed/a", 0},
+		{anonymous, "closed/a", 0},
 		{alice, "closed/a", 0},
-		{nobody, "other", auth.Read},
+		{anonymous, "other", auth.Read},
 		{bob, "other", all},
-		{bob, "team", all}, // is not below team
+		{bob, "team", all}, // team/* does not match team itself
 	} {
 		for _, action := range []auth.Action{auth.Read, auth.Write, auth.Delete} {
 			err := p.Allow(t.Context(), request(c.who, c.path, action))
-			if (err == nil) != (c.may&action != 0) {
-				t.Errorf("%v of %s: %v; want those: %v", action, c.path, err, c.may)
+			if (err == nil) != (c.allowed&action != 0) {
+				t.Errorf("Allow(%v, %s) = %v; want the allowed actions to be [%v]", action, c.path, err, c.allowed)
 			}
+
 			want := oci.ErrDenied
 			if c.who.Authorization == "" {
 				want = oci.ErrUnauthorized
 			}
 			if err != nil && !errors.Is(err, want) {
-				t.Errorf("%v of %s: %v; want %v", action, c.path, err, want)
+				t.Errorf("Allow(%v, %s) = %v; want %v", action, c.path, err, want)
 			}
 		}
-		if listed := p.Allow(t.Context(),
-			request(c.who, c.path, auth.List)) == nil; listed != (c.may&auth.Read != 0) {
-			t.Errorf("List of %s: %v; want it as Read", c.path, listed)
+
+		listed := p.Allow(t.Context(), request(c.who, c.path, auth.List)) == nil
+		if listed != (c.allowed&auth.Read != 0) {
+			t.Errorf("%s: list allowed = %v; want the same result as for read", c.path, listed)
 		}
 	}
-	for who, c := range map[string]auth.Caller{"nobody": nobody, "alice": alice} {
+
+	for who, c := range map[string]auth.Caller{"anonymous": anonymous, "alice": alice} {
 		if p.Everywhere(t.Context(), c, auth.Read) {
-			t.Errorf("%s may read everywhere, closed/* too", who)
+			t.Errorf("Everywhere(%s, read) = true; want false because closed/* is unreadable", who)
 		}
 	}
 }
 
-func TestEverywhereIsNeverMoreThanAllowSays(t *testing.T) {
-	f := newFarm(t, access.DefaultRights, line(t, "alice", "a"))
+// If Everywhere permits an action, Allow must permit it on every repository. The test tries all pairs of sample rules.
+func TestEverywhereAgreesWithAllow(t *testing.T) {
+	f := newFarm(t, access.DefaultRights, htpasswd(t, "alice", "a"))
 	p := f.voter()
+
 	patterns := []string{"*", "team/*", "team/app"}
-	whos := [][]string{nil, {"alice"}, {access.WhoAll}, {access.WhoAnonymous}, {"bob"}}
+	userLists := [][]string{nil, {"alice"}, {access.WhoAll}, {access.WhoAnonymous}, {"bob"}}
 	allowed := []auth.Action{0, auth.Read, auth.Write, all}
 	var rules []access.Rule
 	for _, text := range patterns {
-		for _, who := range whos {
+		for _, who := range userLists {
 			for _, allow := range allowed {
 				rules = append(rules, access.Rule{Match: pattern(t, text), Who: who, Allow: allow})
 			}
 		}
 	}
-	yes := 0
+
+	checked := 0
 	for _, a := range rules {
 		for _, b := range rules {
-			f.set(access.RightsKey, document(a, b))
-			for _, c := range []auth.Caller{{}, from("alice", "a")} {
+			f.set(access.RightsKey, rulesYAML(a, b))
+			for _, c := range []auth.Caller{{}, caller("alice", "a")} {
 				for _, action := range []auth.Action{auth.Read, auth.Write, auth.List} {
 					if !p.Everywhere(t.Context(), c, action) {
 						continue
 					}
-					yes++
+					checked++
 					for _, path := range []string{"other", "team", "team/app", "team/app/x"} {
 						if err := p.Allow(t.Context(), request(c, path, action)); err != nil {
-							t.Fatalf("rules %+v and %+v: %v everywhere, but of %s: %v", a, b, action, path, err)
+							t.Fatalf("rules %+v and %+v: Everywhere(%v) = true, but Allow(%s) = %v; want nil",
+								a, b, action, path, err)
 						}
 					}
 				}
 			}
 		}
 	}
-	if yes == 0 {
-		t.Error("Everywhere is never true")
+
+	if checked == 0 {
+		t.Error("Everywhere() was false for all rules; want true at least once")
 	}
 }
 
-func TestATokenOfTheCatalogListsAllAndReadsNothing(t *testing.T) {
+func TestTokenCatalogScopeAllowsOnlyListing(t *testing.T) {
 	s := newTokenService(t)
 	p := withTokens(t, s.keys())
 	c := bearer(s.token(grant("", nil,
 		claims{"access": []any{map[string]any{"type": "registry", "name": "catalog", "actions": []string{"*"}}}})))
+
 	if !p.Everywhere(t.Context(), c, auth.List) ||
 		p.Everywhere(t.Context(), c, auth.Read) || p.Allow(t.Context(), request(c, "a", auth.Read)) == nil {
-		t.Error("a token of the catalog does not list everything, or reads something")
+		t.Error("token with catalog scope has the wrong permissions; want list access but no read access")
 	}
 }
 
-func TestUsersAndTokensHoldBesideEachOther(t *testing.T) {
+func TestPolicyAcceptsPasswordsAndTokens(t *testing.T) {
 	s := newTokenService(t)
-	p := newFarm(t, tokenDocument(s.keys()), line(t, "alice", "a")).voter()
-	for _, c := range []auth.Caller{from("alice", "a"), bearer(s.token(grant("team/app", []string{"push"})))} {
+	p := newFarm(t, tokenDocument(s.keys()), htpasswd(t, "alice", "a")).voter()
+
+	for _, c := range []auth.Caller{caller("alice", "a"), bearer(s.token(grant("team/app", []string{"push"})))} {
 		if err := p.Allow(t.Context(), request(c, "team/app", auth.Write|auth.Read)); err != nil {
-			t.Errorf("Allow = %v; want it allowed by a password as by a token", err)
+			t.Errorf("Allow() with a valid password or token = %v; want nil", err)
 		}
 	}
+
 	err := p.Allow(t.Context(), request(auth.Caller{UsesFarmName: true}, "team/app", auth.Write))
 	wantChallenge(t, err, "Bearer ")
 	if err == nil {
-		t.Error("nobody may write")
+		t.Error("Allow(anonymous write) = nil; want an error")
 	}
 }

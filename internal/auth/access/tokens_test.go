@@ -26,7 +26,7 @@ import (
 	"github.com/pullonce/pullonce/internal/auth/access"
 )
 
-// tokenService hands out tokens as an external one does.
+// tokenService is a fake external service that issues signed tokens.
 type tokenService struct {
 	t         testing.TB
 	algorithm jose.SignatureAlgorithm
@@ -55,7 +55,8 @@ func (s tokenService) keys() string {
 
 type claims map[string]any
 
-// grant is what a token says that allows actions in a repository, with changes.
+// grant returns token claims that allow actions on the named repository. Entries in changes override the default
+// claims, and a nil value deletes a claim.
 func grant(name string, actions []string, changes ...claims) claims {
 	now := time.Now()
 	c := claims{
@@ -67,6 +68,7 @@ func grant(name string, actions []string, changes ...claims) claims {
 		"exp":    now.Add(5 * time.Minute).Unix(),
 		"access": []any{map[string]any{"type": "repository", "name": name, "actions": actions}},
 	}
+
 	for _, change := range changes {
 		for key, value := range change {
 			if c[key] = value; value == nil {
@@ -87,6 +89,7 @@ func (s tokenService) token(c claims) auth.Credential {
 	if err != nil {
 		s.t.Fatal(err)
 	}
+
 	text, err := jwt.Signed(signer).Claims(map[string]any(c)).Serialize()
 	if err != nil {
 		s.t.Fatal(err)
@@ -94,35 +97,36 @@ func (s tokenService) token(c claims) auth.Credential {
 	return auth.Credential("Bearer " + text)
 }
 
-// tokenDocument returns a document of rights with a token service that has these keys, and no rules.
+// tokenDocument returns an access configuration that has no rules and trusts a token service with the given keys.
 func tokenDocument(keys string) string {
 	return fmt.Sprintf(
 		"token: {realm: \"https://auth.example/token\", service: farm, issuer: auth.example, keys: %s}\n", quote(keys))
 }
 
-// quote returns a text as JSON, which YAML includes.
+// quote returns text as a JSON string, which is also valid YAML.
 func quote(text string) string {
 	raw, err := json.Marshal(text)
 	if err != nil {
-		panic(err) // strings always marshal
+		panic(err) // marshaling a string cannot fail
 	}
 	return string(raw)
 }
 
-// withTokens returns the policy of a farm where nobody may do anything without a token.
+// withTokens returns a Policy that requires a token signed by one of the given keys for every action.
 func withTokens(t testing.TB, keys string) *access.Policy {
 	t.Helper()
-	return newFarm(t, closed+tokenDocument(keys)).voter()
+	return newFarm(t, denyAll+tokenDocument(keys)).voter()
 }
 
-// closed is a rule that allows nobody anything.
-const closed = "rules: [{match: \"*\", who: [], allow: []}]\n"
+// denyAll is a rule that grants no permissions on any repository.
+const denyAll = "rules: [{match: \"*\", who: [], allow: []}]\n"
 
 func bearer(c auth.Credential) auth.Caller { return auth.Caller{Authorization: c} }
 
-func TestATokenAllowsWhatItSays(t *testing.T) {
+func TestTokenScopeLimitsAccess(t *testing.T) {
 	s := newTokenService(t)
 	p := withTokens(t, s.keys())
+
 	for _, c := range []struct {
 		name    string
 		actions []string
@@ -142,14 +146,15 @@ func TestATokenAllowsWhatItSays(t *testing.T) {
 		for _, action := range []auth.Action{auth.Read, auth.Write, auth.Delete, auth.List} {
 			err := p.Allow(t.Context(), request(bearer(token), "team/app", action))
 			if (err == nil) != (c.allowed&action != 0) {
-				t.Errorf("%v of %s by a token for %v of %q: %v", action, "team/app", c.actions, c.name, err)
+				t.Errorf("Allow(%v, %s) with a token for %v on %q = %v; want the allowed actions to be [%v]",
+					action, "team/app", c.actions, c.name, err, c.allowed)
 			}
 			wantChallenge(t, err, `error="insufficient_scope"`)
 		}
 	}
 }
 
-// wantChallenge checks that an error, if it is one, has a challenge with that text.
+// wantChallenge checks that err carries an authentication challenge that contains text. It ignores a nil error.
 func wantChallenge(t *testing.T, err error, text string) {
 	t.Helper()
 	if err == nil {
@@ -157,11 +162,11 @@ func wantChallenge(t *testing.T, err error, text string) {
 	}
 	unauthorized, ok := errors.AsType[*auth.UnauthorizedError](err)
 	if !ok || !strings.Contains(unauthorized.Challenge, text) {
-		t.Errorf("error %#v; want a challenge with %s", err, text)
+		t.Errorf("error = %#v; want a challenge containing %s", err, text)
 	}
 }
 
-func TestTheChallengeTellsWhereToGetATokenForWhat(t *testing.T) {
+func TestTokenChallengeIncludesRealmAndScope(t *testing.T) {
 	p := withTokens(t, newTokenService(t).keys())
 	for action, scope := range map[auth.Action]string{
 		auth.Read:   "pull",
@@ -172,16 +177,17 @@ func TestTheChallengeTellsWhereToGetATokenForWhat(t *testing.T) {
 		unauthorized, ok := errors.AsType[*auth.UnauthorizedError](err)
 		want := `Bearer realm="https://auth.example/token",service="farm",scope="repository:team/app:` + scope + `"`
 		if !ok || unauthorized.Challenge != want {
-			t.Errorf("%v without a token: %#v; want challenge %s", action, err, want)
+			t.Errorf("Allow(%v) without a token = %#v; want challenge %s", action, err, want)
 		}
 	}
+
 	unauthorized, ok := errors.AsType[*auth.UnauthorizedError](p.Login(t.Context(), auth.Caller{}))
 	if want := `Bearer realm="https://auth.example/token",service="farm"`; !ok || unauthorized.Challenge != want {
-		t.Errorf("Login without a token: %+v; want challenge %s", unauthorized, want)
+		t.Errorf("Login() without a token = %+v; want challenge %s", unauthorized, want)
 	}
 }
 
-func TestTokensThatAreNotRightAreRefused(t *testing.T) {
+func TestTokenValidation(t *testing.T) {
 	s, other := newTokenService(t), newTokenService(t)
 	p := withTokens(t, s.keys())
 	all := []string{"*"}
@@ -191,54 +197,56 @@ func TestTokensThatAreNotRightAreRefused(t *testing.T) {
 		t.Fatal(err)
 	}
 	good := string(s.token(grant("team/app", all)))
+
 	for name, token := range map[string]auth.Credential{
-		"of another key":           other.token(grant("team/app", all)),
-		"by another algorithm":     tokenService{t, jose.RS256, rsaKey, ""}.token(grant("team/app", all)),
-		"of another issuer":        s.token(grant("team/app", all, claims{"iss": "auth.example.org"})),
-		"of no issuer":             s.token(grant("team/app", all, claims{"iss": nil})),
-		"for another service":      s.token(grant("team/app", all, claims{"aud": "other"})),
-		"for other services":       s.token(grant("team/app", all, claims{"aud": []string{"other", "farms"}})),
-		"for no service":           s.token(grant("team/app", all, claims{"aud": nil})),
-		"expired":                  s.token(grant("team/app", all, claims{"exp": ago(2 * time.Minute)})),
-		"that never expires":       s.token(grant("team/app", all, claims{"exp": nil})),
-		"not valid yet":            s.token(grant("team/app", all, claims{"nbf": ago(-2 * time.Minute)})),
-		"with a flipped bit":       auth.Credential(good[:len(good)-10] + flipped(good[len(good)-10:])),
-		"without its signature":    auth.Credential(good[:strings.LastIndexByte(good, '.')+1]),
-		"signed by nobody":         unsigned(t, grant("team/app", all)),
-		"signed with a public key": signedByPublic(t, s, grant("team/app", all)),
-		"that is none":             "Bearer abc",
-		"that is a password":       basic("ci", "x"),
+		"wrong key":            other.token(grant("team/app", all)),
+		"wrong algorithm":      tokenService{t, jose.RS256, rsaKey, ""}.token(grant("team/app", all)),
+		"wrong issuer":         s.token(grant("team/app", all, claims{"iss": "auth.example.org"})),
+		"missing issuer":       s.token(grant("team/app", all, claims{"iss": nil})),
+		"wrong audience":       s.token(grant("team/app", all, claims{"aud": "other"})),
+		"wrong audience list":  s.token(grant("team/app", all, claims{"aud": []string{"other", "farms"}})),
+		"missing audience":     s.token(grant("team/app", all, claims{"aud": nil})),
+		"expired":              s.token(grant("team/app", all, claims{"exp": ago(2 * time.Minute)})),
+		"missing expiry":       s.token(grant("team/app", all, claims{"exp": nil})),
+		"not yet valid":        s.token(grant("team/app", all, claims{"nbf": ago(-2 * time.Minute)})),
+		"corrupt signature":    auth.Credential(good[:len(good)-10] + corrupt(good[len(good)-10:])),
+		"missing signature":    auth.Credential(good[:strings.LastIndexByte(good, '.')+1]),
+		"unsigned token":       unsigned(t, grant("team/app", all)),
+		"HMAC with public key": signedByPublic(t, s, grant("team/app", all)),
+		"malformed token":      "Bearer abc",
+		"that is a password":   basic("ci", "x"),
 	} {
-		for range 2 { // nothing of it is remembered
+		for range 2 { // the first attempt must not cache the token as valid
 			err := p.Allow(t.Context(), request(bearer(token), "team/app", auth.Read))
 			if err == nil {
-				t.Errorf("a token %s is taken", name)
+				t.Errorf("%s: Allow() = nil; want an error", name)
 			}
 			if name != "that is a password" {
 				wantChallenge(t, err, `error="invalid_token"`)
 			}
 		}
 	}
+
 	for name, token := range map[string]auth.Credential{
-		"for several services":         s.token(grant("team/app", all, claims{"aud": []string{"other", "farm"}})),
-		"of a clock a bit behind":      s.token(grant("team/app", all, claims{"exp": ago(30 * time.Second)})),
-		"of a clock a bit ahead":       s.token(grant("team/app", all, claims{"nbf": ago(-30 * time.Second)})),
-		"with an id that is not known": tokenService{t, jose.ES256, s.key, "x"}.token(grant("team/app", all)),
+		"multiple audiences":      s.token(grant("team/app", all, claims{"aud": []string{"other", "farm"}})),
+		"issuer clock 30s behind": s.token(grant("team/app", all, claims{"exp": ago(30 * time.Second)})),
+		"issuer clock 30s ahead":  s.token(grant("team/app", all, claims{"nbf": ago(-30 * time.Second)})),
+		"unknown key ID":          tokenService{t, jose.ES256, s.key, "x"}.token(grant("team/app", all)),
 	} {
 		if err := p.Allow(t.Context(), request(bearer(token), "team/app", auth.Read)); err != nil {
-			t.Errorf("a token %s: %v", name, err)
+			t.Errorf("%s: Allow() = %v; want nil", name, err)
 		}
 	}
 }
 
-func flipped(text string) string {
+func corrupt(text string) string {
 	if text[0] == 'A' {
 		return "B" + text[1:]
 	}
 	return "A" + text[1:]
 }
 
-func part(t testing.TB, value any) string {
+func jwtPart(t testing.TB, value any) string {
 	t.Helper()
 	raw, err := json.Marshal(value)
 	if err != nil {
@@ -248,10 +256,11 @@ func part(t testing.TB, value any) string {
 }
 
 func unsigned(t testing.TB, c claims) auth.Credential {
-	return auth.Credential("Bearer " + part(t, claims{"alg": "none", "typ": "JWT"}) + "." + part(t, c) + ".")
+	return auth.Credential("Bearer " + jwtPart(t, claims{"alg": "none", "typ": "JWT"}) + "." + jwtPart(t, c) + ".")
 }
 
-// signedByPublic is a token that has the service's public key for a shared secret, which some verifiers once took.
+// signedByPublic returns a token that uses the service's public key as an HMAC secret. Verifiers that are vulnerable to
+// algorithm confusion accept such tokens.
 func signedByPublic(t testing.TB, s tokenService, c claims) auth.Credential {
 	t.Helper()
 	signer, err := jose.NewSigner(jose.SigningKey{Algorithm: jose.HS256, Key: []byte(s.keys())}, nil)
@@ -265,7 +274,7 @@ func signedByPublic(t testing.TB, s tokenService, c claims) auth.Credential {
 	return auth.Credential("Bearer " + text)
 }
 
-func TestARememberedTokenEndsWhenItExpires(t *testing.T) {
+func TestTokenExpiresWhileCached(t *testing.T) {
 	s := newTokenService(t)
 	keys := s.keys()
 	synctest.Test(t, func(t *testing.T) {
@@ -275,18 +284,20 @@ func TestARememberedTokenEndsWhenItExpires(t *testing.T) {
 		if err := read(); err != nil {
 			t.Fatal(err)
 		}
-		time.Sleep(69 * time.Second) // with a minute for the clocks
+
+		time.Sleep(69 * time.Second) // the token is valid for 10s, plus one minute to allow for clock skew
 		if err := read(); err != nil {
-			t.Errorf("before its end: %v", err)
+			t.Errorf("Allow() before the token expired = %v; want nil", err)
 		}
+
 		time.Sleep(2 * time.Second)
 		if err := read(); err == nil {
-			t.Error("a token is taken after its end")
+			t.Error("Allow() after the token expired = nil; want an error")
 		}
 	})
 }
 
-func TestKeysOfAllKindsAndForms(t *testing.T) {
+func TestTokenKeyTypesAndFormats(t *testing.T) {
 	ec, err := ecdsa.GenerateKey(elliptic.P384(), rand.Reader)
 	if err != nil {
 		t.Fatal(err)
@@ -299,12 +310,14 @@ func TestKeysOfAllKindsAndForms(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	services := []tokenService{
 		{t, jose.ES384, ec, "a"},
 		{t, jose.RS256, rsaKey, "b"},
 		{t, jose.PS512, rsaKey, ""},
 		{t, jose.EdDSA, edwards, "c"},
 	}
+
 	var set jose.JSONWebKeySet
 	var certificates strings.Builder
 	for i, key := range []crypto.Signer{ec, rsaKey, edwards} {
@@ -322,23 +335,26 @@ func TestKeysOfAllKindsAndForms(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	for _, text := range []string{string(raw), certificates.String()} {
 		p := withTokens(t, text)
 		for _, s := range services {
-			if err := p.Allow(t.Context(),
-				request(bearer(s.token(grant("team/app", []string{"pull"}))), "team/app", auth.Read)); err != nil {
-				t.Errorf("a token by %s, keys %.12s…: %v", s.algorithm, text, err)
+			err := p.Allow(t.Context(),
+				request(bearer(s.token(grant("team/app", []string{"pull"}))), "team/app", auth.Read))
+			if err != nil {
+				t.Errorf("Allow() with algorithm %s and keys %.12s… = %v; want nil", s.algorithm, text, err)
 			}
 		}
 	}
+
 	swapped := tokenService{t, jose.EdDSA, edwards, "a"}.token(grant("team/app", []string{"pull"}))
-	if err := withTokens(t, string(raw)).Allow(t.Context(),
-		request(bearer(swapped), "team/app", auth.Read)); err == nil {
-		t.Error("a token is taken that names another key than its own")
+	err = withTokens(t, string(raw)).Allow(t.Context(), request(bearer(swapped), "team/app", auth.Read))
+	if err == nil {
+		t.Error("Allow() with a mismatched key ID = nil; want an error")
 	}
 }
 
-func TestKeysThatCannotBeTrustedAreRefused(t *testing.T) {
+func TestCheckRightsRejectsInvalidTokenKeys(t *testing.T) {
 	ec, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	if err != nil {
 		t.Fatal(err)
@@ -352,46 +368,49 @@ func TestKeysThatCannotBeTrustedAreRefused(t *testing.T) {
 		t.Fatal(err)
 	}
 	modulus := base64.RawURLEncoding.EncodeToString(append([]byte{0xff}, make([]byte, 127)...))
-	one := `{"kty":"OKP","crv":"Ed25519","x":"` + strings.Repeat("A", 43) + `"}`
+	validJWK := `{"kty":"OKP","crv":"Ed25519","x":"` + strings.Repeat("A", 43) + `"}`
+
 	for name, text := range map[string]string{
-		"none at all":          "",
-		"text":                 "hello",
-		"an empty set":         `{"keys":[]}`,
-		"no JSON":              `{"keys":`,
-		"a private key":        string(pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: private})),
-		"a private key in set": `{"keys":[` + string(privateJWK) + `]}`,
-		"a shared secret":      `{"keys":[{"kty":"oct","k":"c2VjcmV0"}]}`,
-		"RSA of 1024 bits":     `{"keys":[{"kty":"RSA","n":"` + modulus + `","e":"AQAB"}]}`,
-		"a key to encrypt": `{"keys":[{"kty":"OKP","crv":"Ed25519","use":"enc","x":"` +
+		"empty input":         "",
+		"plain text":          "hello",
+		"empty key set":       `{"keys":[]}`,
+		"invalid JSON":        `{"keys":`,
+		"private key in PEM":  string(pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: private})),
+		"private key in JWKS": `{"keys":[` + string(privateJWK) + `]}`,
+		"shared secret":       `{"keys":[{"kty":"oct","k":"c2VjcmV0"}]}`,
+		"1024-bit RSA key":    `{"keys":[{"kty":"RSA","n":"` + modulus + `","e":"AQAB"}]}`,
+		"encryption key": `{"keys":[{"kty":"OKP","crv":"Ed25519","use":"enc","x":"` +
 			strings.Repeat("A", 43) + `"}]}`,
-		"too many":      `{"keys":[` + strings.Repeat(one+",", 16) + one + `]}`,
-		"no key in PEM": string(pem.EncodeToMemory(&pem.Block{Type: "PUBLIC KEY", Bytes: []byte("x")})),
+		"too many keys":      `{"keys":[` + strings.Repeat(validJWK+",", 16) + validJWK + `]}`,
+		"invalid key in PEM": string(pem.EncodeToMemory(&pem.Block{Type: "PUBLIC KEY", Bytes: []byte("x")})),
 	} {
 		err := access.CheckRights("farm.internal", []byte(tokenDocument(text)))
 		if err == nil {
-			t.Errorf("keys that are %s are taken", name)
+			t.Errorf("%s: CheckRights() = nil; want an error", name)
 		} else if !strings.Contains(err.Error(), "token: keys: ") {
-			t.Errorf("keys that are %s: %v; want it said what they are of", name, err)
+			t.Errorf("%s: CheckRights() = %v; want an error about the token keys", name, err)
 		}
 	}
 }
 
-func TestOtherKeysHoldAtOnce(t *testing.T) {
-	old, young := newTokenService(t), newTokenService(t)
-	f := newFarm(t, closed+tokenDocument(old.keys()))
+func TestTokenKeyRotationAppliesImmediately(t *testing.T) {
+	old, rotated := newTokenService(t), newTokenService(t)
+	f := newFarm(t, denyAll+tokenDocument(old.keys()))
 	p := f.voter()
 	read := func(s tokenService) error {
 		return p.Allow(t.Context(),
 			request(bearer(s.token(grant("team/app", []string{"pull"}))), "team/app", auth.Read))
 	}
+
 	if err := read(old); err != nil {
 		t.Fatal(err)
 	}
-	f.set(access.RightsKey, closed+tokenDocument(young.keys()))
+
+	f.set(access.RightsKey, denyAll+tokenDocument(rotated.keys()))
 	if err := read(old); err == nil {
-		t.Error("a token of the old key is still taken")
+		t.Error("Allow() with a token signed by the old key = nil; want an error")
 	}
-	if err := read(young); err != nil {
-		t.Errorf("a token of the new key: %v", err)
+	if err := read(rotated); err != nil {
+		t.Errorf("Allow() with a token signed by the new key = %v; want nil", err)
 	}
 }

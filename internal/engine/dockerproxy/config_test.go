@@ -9,7 +9,7 @@ import (
 	"github.com/pullonce/pullonce/internal/engine/dockerproxy"
 )
 
-func TestTrustingTheCertificateTrustsOnlyItsNames(t *testing.T) {
+func TestCertificateCoversOnlyConfiguredHosts(t *testing.T) {
 	config := dockerproxy.Config{
 		HostedPrefix: "farm.internal",
 		Registries:   map[string]dockerproxy.Registry{"docker.io": {}, "harbor.corp:8443": {}, "10.0.0.5:5000": {}},
@@ -22,6 +22,7 @@ func TestTrustingTheCertificateTrustsOnlyItsNames(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	roots := x509.NewCertPool()
 	roots.AddCert(pair.Leaf)
 	for name, want := range map[string]bool{
@@ -46,7 +47,8 @@ func TestTrustingTheCertificateTrustsOnlyItsNames(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	if _, err := forged.Verify(x509.VerifyOptions{Roots: roots, DNSName: "auth.docker.io"}); err == nil {
-		t.Error("the proxy's key can sign a certificate for another name")
+		t.Error("Verify() accepted a certificate for another host signed by the proxy's key; want an error")
 	}
 }

@@ -9,8 +9,9 @@ import (
 	"testing"
 )
 
-// A failed lookup reports the user 0, which is the one that the proxy serves (P6).
-func TestASocketWhoseOwnerIsUnknownIsRefused(t *testing.T) {
+// A failed socket owner lookup returns UID 0, which is also the UID that the proxy serves. The listener must still
+// reject the connection (P6).
+func TestListenerRejectsUnknownSocketOwner(t *testing.T) {
 	socket, err := net.ListenTCP("tcp4", &net.TCPAddr{IP: net.IPv4(127, 0, 0, 1)})
 	if err != nil {
 		t.Fatal(err)
@@ -18,12 +19,14 @@ func TestASocketWhoseOwnerIsUnknownIsRefused(t *testing.T) {
 	var accepting sync.WaitGroup
 	defer accepting.Wait()
 	defer socket.Close()
+
 	client, err := net.DialTCP("tcp4", nil, socket.Addr().(*net.TCPAddr))
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer client.Close()
-	// The socket is no longer established, but can still read the refusal.
+
+	// After a half-close, the owner lookup fails but the client can still read the response.
 	if err := client.CloseWrite(); err != nil {
 		t.Fatal(err)
 	}
@@ -34,7 +37,8 @@ func TestASocketWhoseOwnerIsUnknownIsRefused(t *testing.T) {
 			_ = conn.Close()
 		}
 	})
+
 	if response, err := io.ReadAll(client); !strings.HasPrefix(string(response), "HTTP/1.1 403") {
-		t.Errorf("the client read %q, %v; want 403", response, err)
+		t.Errorf("response = %q, %v; want status 403", response, err)
 	}
 }

@@ -12,54 +12,60 @@ import (
 	"github.com/pullonce/pullonce/test/testfarm"
 )
 
-func TestAHostThatDoesNotReturnAfterAPowerCutStaysInTheStatusUntilItIsRemoved(t *testing.T) {
+// A host that does not restart after a farm-wide power failure stays in the status until an operator removes it.
+func TestStatusListsMissingHostUntilRemoved(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 2})
 		server := f.Nodes[0]
 		agent := f.Nodes[1]
 		lost := f.Nodes[2]
-		f.Eventually("three hosts in the list", func() bool { return server.Metric("p2pd_hosts_listed") == 3 })
+		f.Eventually("three hosts to be listed", func() bool { return server.Metric("p2pd_hosts_listed") == 3 })
+
 		f.CutPower(f.Nodes...)
 		server.Start()
 		agent.Start()
 		for _, n := range []*testfarm.Node{server, agent} {
-			f.Eventually("an alarm that names the host", func() bool {
+			f.Eventually("the status to report the missing host", func() bool {
 				s, state := testfarm.StatusAt(t, n, lost.ID())
 				return state == member.Gone && s.Degraded && strings.Contains(s.Summary, lost.Config.Name+" is gone")
 			})
 		}
-		if _, err := agent.Admin().RemoveNode(t.Context(), lost.ID()); err == nil ||
-			!strings.Contains(err.Error(), "run this on a server") {
-			t.Errorf("RemoveNode() on an agent = %v; want the advice to use a server", err)
+
+		_, err := agent.Admin().RemoveNode(t.Context(), lost.ID())
+		if err == nil || !strings.Contains(err.Error(), "run this on a server") {
+			t.Errorf("RemoveNode() on an agent = %v; want an error that advises using a server", err)
 		}
 		if _, err := server.Admin().RemoveNode(t.Context(), agent.ID()); err == nil {
 			t.Error("RemoveNode() of a live host = nil; want an error")
 		}
-		f.Eventually("the removal", func() bool {
+
+		f.Eventually("RemoveNode to succeed", func() bool {
 			_, err := server.Admin().RemoveNode(t.Context(), lost.ID())
 			return err == nil
 		})
-		f.Eventually("a farm that is well", func() bool {
+		f.Eventually("the farm to become healthy", func() bool {
 			s, state := testfarm.StatusAt(t, agent, lost.ID())
 			return state == "" && !s.Degraded
 		})
 
-		lost.Start() // a removal is no revocation
+		lost.Start() // removal does not revoke the host, so it can rejoin
 		f.Settle()
 	})
 }
 
-func TestWhereHostsComeAndGoAMissingOneIsNoAlarmAndLeavesTheRing(t *testing.T) {
+// With a short ForgetAfter, a stopped host leaves the ring and the status without raising an alarm.
+func TestEphemeralHostLeavesWithoutAlarm(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 2, Change: func(_ int, c *node.Config) {
 			c.Hosts.ForgetAfter = 2 * time.Second
 		}})
 		agent, lost := f.Nodes[1], f.Nodes[2]
+
 		lost.Stop()
-		f.Eventually("a ring and a status without the host", func() bool {
+		f.Eventually("the host to leave the ring and the status", func() bool {
 			s, state := testfarm.StatusAt(t, agent, lost.ID())
 			if state == member.Gone && strings.Contains(s.Summary, "is gone") {
-				t.Fatalf("summary %q; want no alarm for the host", s.Summary)
+				t.Fatalf("summary = %q; want no alarm about the stopped host", s.Summary)
 			}
 			_, members := agent.Ring()
 			return state == "" && members == 2
@@ -67,12 +73,13 @@ func TestWhereHostsComeAndGoAMissingOneIsNoAlarmAndLeavesTheRing(t *testing.T) {
 	})
 }
 
-func TestANodeThatOthersCannotReachSaysSo(t *testing.T) {
+func TestStatusReportsUnreachablePeerAddress(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		const wrong = "10.0.0.1:1"
 		f := testfarm.Start(t, testfarm.Options{Servers: 1})
 		f.Add(func(c *node.Config) { c.PeerAdvertise = wrong })
-		f.Eventually("a warning with the address", func() bool {
+
+		f.Eventually("a warning about the unreachable address", func() bool {
 			s, _ := testfarm.StatusAt(t, f.Nodes[1], "")
 			return s.Degraded &&
 				strings.Contains(s.Summary, "on node-1, other members cannot reach this node at "+wrong)
@@ -80,17 +87,18 @@ func TestANodeThatOthersCannotReachSaysSo(t *testing.T) {
 	})
 }
 
-func TestARestartRaisesNoWarningAboutTheRingOrTheAddress(t *testing.T) {
+func TestRestartCausesNoRingOrAddressWarning(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 2})
 		restarted := f.Nodes[2]
+
 		for range 3 {
 			restarted.Restart()
-			f.Eventually("an active node", func() bool {
+			f.Eventually("the restarted node to become active", func() bool {
 				s, state := testfarm.StatusAt(t, restarted, restarted.ID())
 				for _, w := range s.Warnings {
 					if w.Kind == adminapi.WarnRing || strings.Contains(w.Text, "cannot reach this node") {
-						t.Errorf("warning %q; want none", w)
+						t.Errorf("unexpected warning after a restart: %q", w)
 					}
 				}
 				return state == member.Active
@@ -117,19 +125,19 @@ func TestStatusReportsDrainedServer(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 3})
 		server := f.Nodes[0]
 		drained := f.Nodes[1]
-		time.Sleep(time.Minute) // all servers become voters
+		time.Sleep(time.Minute) // wait for all servers to become voters
 
 		if _, err := server.Admin().DrainNode(t.Context(), drained.ID(), false); err != nil {
 			t.Fatal(err)
 		}
-		f.Eventually("a drained server", func() bool {
+		f.Eventually("the server to finish draining", func() bool {
 			d, err := server.Admin().DrainProgress(t.Context(), drained.ID(), adminapi.DefaultQueryTimeout)
 			return err == nil && d.Drained
 		})
 		time.Sleep(time.Minute)
 
 		name := drained.Config.Name
-		wantFirstLine(t, server, true, "while "+name+" is drained.*`p2pctl node drain "+name+" --cancel`")
+		wantSummary(t, server, true, "while "+name+" is drained.*`p2pctl node drain "+name+" --cancel`")
 	})
 }
 
@@ -141,7 +149,7 @@ func TestPinErrorMentionsOperationOnce(t *testing.T) {
 		_, err := f.Nodes[0].Admin().RunImageCommand(t.Context(), imageapi.SetPin, request)
 
 		if err == nil || strings.Count(err.Error(), "resolve") != 1 {
-			t.Errorf("pin of a missing image = %v; want an error that mentions the operation once", err)
+			t.Errorf("pinning a missing image returned %v; want an error that contains \"resolve\" once", err)
 		}
 	})
 }

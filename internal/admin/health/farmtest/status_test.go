@@ -22,18 +22,18 @@ import (
 
 const mib = 1 << 20
 
-// wantFirstLine fails the test unless the status at n has one warning, and a summary that matches pattern. degraded
-// decides the exit code of p2pctl status.
-func wantFirstLine(t *testing.T, n *testfarm.Node, degraded bool, pattern string) {
+// wantSummary checks that the farm status on n has exactly one warning and a summary that matches pattern. degraded
+// is the expected Degraded flag, which determines the exit code of p2pctl status.
+func wantSummary(t *testing.T, n *testfarm.Node, degraded bool, pattern string) {
 	t.Helper()
 	s, _ := testfarm.StatusAt(t, n, "")
 	if !regexp.MustCompile(pattern).MatchString(s.Summary) || s.Degraded != degraded || len(s.Warnings) != 1 {
-		t.Errorf("status = %q, degraded %v, warnings %v; want only %q, degraded %v",
+		t.Errorf("summary = %q, degraded = %v, warnings = %v; want a match for %q, degraded = %v and one warning",
 			s.Summary, s.Degraded, s.Warnings, pattern, degraded)
 	}
 }
 
-func TestAWrongTokenIsTheOnlyWarningOfItsAgent(t *testing.T) {
+func TestStatusReportsInvalidJoinToken(t *testing.T) {
 	foreign := token.NewSecret().NewAgentToken(time.Time{}).Text()
 	for want, text := range map[string]string{
 		"belongs to another farm":    foreign,
@@ -45,86 +45,102 @@ func TestAWrongTokenIsTheOnlyWarningOfItsAgent(t *testing.T) {
 				agent := f.AddAgent(func(c *node.Config) {
 					testfarm.NoError(t, os.WriteFile(c.Trust.TokenFile, []byte(text), 0o600))
 				})
+
 				time.Sleep(2 * time.Minute)
-				wantFirstLine(t, agent, true,
+				wantSummary(t, agent, true,
 					"^The farm needs attention: on \\S+, this node has not joined its farm: .*"+want)
 			})
 		})
 	}
 }
 
-func TestAnAgentWithARemovedTokenSaysSo(t *testing.T) {
+func TestStatusReportsRevokedJoinToken(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 2})
 		_, err := f.Nodes[0].Admin().RevokeToken(t.Context(), f.AgentToken.ID())
 		testfarm.NoError(t, err)
 		time.Sleep(3 * time.Minute)
+
 		s, err := f.Nodes[1].Admin().Status(t.Context(), time.Second)
 		testfarm.NoError(t, err)
 		if !strings.Contains(s.Summary, "this node is locked out") || !strings.Contains(s.Summary, "was removed") {
-			t.Errorf("status = %q; want the removed token", s.Summary)
+			t.Errorf("summary = %q; want it to report that the node is locked out by a removed token", s.Summary)
 		}
 	})
 }
 
-func TestAClientWithoutALoginRaisesNoAlarmForAPin(t *testing.T) {
+// An anonymous request for a pinned private image causes a warning but does not degrade the farm.
+func TestStatusReportsPrivateImageBypass(t *testing.T) {
 	testfarm.InMirrorFarm(t, func(m testfarm.MirrorFarm) {
 		testfarm.PutImage(m.T, m.Farm, 4900, testfarm.SecretRepo, "1", 2048)
 		testfarm.Operate(m.T, m.Farm, imageapi.SetPin, testfarm.SecretRepo+":1", imageapi.Request{})
+
 		testfarm.StatusOf(m.T, m.Server, http.MethodGet, testfarm.SecretRepo+"/manifests/1", testfarm.AcceptAll...)
 		time.Sleep(time.Minute)
-		wantFirstLine(m.T, m.Server, false,
+		wantSummary(m.T, m.Server, false,
 			"^The farm works, but private images bypass the farm: .*"+testfarm.SecretRepo)
 	}, testfarm.MirrorCredentials)
 }
 
-func TestAFullDiskIsOneWarning(t *testing.T) {
+func TestStatusReportsFullDiskOnce(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 3})
 		full := f.Nodes[2]
 		full.Disk.Fill()
+
 		testfarm.HostedAt(t, f.Nodes[0], "team/app").Small(4901, "1")
-		testfarm.SetUser(t, f, f.Nodes[0], "alice", "secret") // or the open registry is a warning too
+		testfarm.SetUser(t, f, f.Nodes[0], "alice", "secret") // avoids the warning that the farm has no users
 		testfarm.PutImage(t, f, 4902, testfarm.Web, "stable", 3*mib)
 		testfarm.Operate(t, f, imageapi.SetPin, testfarm.WebStable, imageapi.Request{})
 		testfarm.NoError(t, testfarm.PullImage(t.Context(), full, testfarm.Web, "stable"))
+
 		time.Sleep(3 * time.Minute)
-		wantFirstLine(t, f.Nodes[0], true, "^The farm needs attention: on "+full.Name()+", the disk is full")
+		wantSummary(t, f.Nodes[0], true, "^The farm needs attention: on "+full.Name()+", the disk is full")
 
 		full.Disk.Repair()
 		time.Sleep(10 * time.Minute)
 		if s, _ := testfarm.StatusAt(t, full, ""); s.Degraded {
-			t.Errorf("status after the repair = %q; want no alarm", s.Summary)
+			t.Errorf("summary after repairing the disk = %q; want a healthy farm", s.Summary)
 		}
 	})
 }
 
-func TestABlockedImageIsAnAlarmUntilItHasLeftTheEngines(t *testing.T) {
+// A blocked image degrades the farm until no container engine runs it or has a tag for it.
+func TestStatusReportsBlockedImageInEngines(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 1})
-		runs, has := testfarm.AttachP2pengine(t, f, f.Nodes[0]), testfarm.AttachP2pengine(t, f, f.Nodes[1])
+		running := testfarm.AttachP2pengine(t, f, f.Nodes[0])
+		tagged := testfarm.AttachP2pengine(t, f, f.Nodes[1])
 		bad := testfarm.WebAt(testfarm.PutImage(t, f, 4903, testfarm.Web, "stable", 2048))
 		tag := oci.Image{Repository: bad.Repository, Tag: "stable"}
 		testfarm.BlockImage(t, f, testfarm.WebStable)
-		runs.Change(func(r *p2pengineapi.Report) { r.Running[bad], r.Tags[tag] = 1, bad.Digest })
-		has.Change(func(r *p2pengineapi.Report) { r.Tags[tag] = bad.Digest })
+
+		running.Change(func(r *p2pengineapi.Report) {
+			r.Running[bad] = 1
+			r.Tags[tag] = bad.Digest
+		})
+		tagged.Change(func(r *p2pengineapi.Report) { r.Tags[tag] = bad.Digest })
+
 		time.Sleep(time.Minute)
-		wantFirstLine(t, f.Nodes[0], true,
+		wantSummary(t, f.Nodes[0], true,
 			"the blocked image sha256:\\w+ runs on "+f.Nodes[0].Name()+", and is still tagged on 2 hosts")
-		has.Change(func(*p2pengineapi.Report) {
-			if !slices.Contains(has.Orders.Pins, tag.At(bad.Digest)) {
-				t.Errorf("p2pengine reports on %v; want the blocked tag", has.Orders.Pins)
+		tagged.Change(func(*p2pengineapi.Report) {
+			if !slices.Contains(tagged.Orders.Pins, tag.At(bad.Digest)) {
+				t.Errorf("Orders.Pins = %v; want it to include the blocked tag", tagged.Orders.Pins)
 			}
 		})
 
-		for _, e := range []*testfarm.ScriptedP2pengine{runs, has} {
+		for _, e := range []*testfarm.ScriptedP2pengine{running, tagged} {
 			e.Change(func(r *p2pengineapi.Report) { r.Running, r.Tags = nil, nil })
 		}
-		f.Eventually("the alarm ends", func() bool { return testfarm.WarningsOf(t, f, adminapi.WarnBlocked) == "[]" })
+		f.Eventually("the blocked image warning to clear", func() bool {
+			return testfarm.WarningsOf(t, f, adminapi.WarnBlocked) == "[]"
+		})
 	})
 }
 
-func TestContainersOfAnEarlierPinAreANotice(t *testing.T) {
+// Containers that still run a previously pinned digest cause a warning but do not degrade the farm.
+func TestStatusReportsOutdatedContainers(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 2})
 		var versions []oci.Image
@@ -134,44 +150,48 @@ func TestContainersOfAnEarlierPinAreANotice(t *testing.T) {
 			testfarm.Operate(t, f, imageapi.SetPin, testfarm.WebStable+"@"+versions[seed].Digest.String(),
 				imageapi.Request{})
 		}
+
 		f.Nodes[1].Restart()
 		otherTag := testfarm.WebAt(testfarm.PutImage(t, f, 4906, testfarm.Web, "other", 2048))
 		for i, running := range []oci.Image{versions[1], versions[0], otherTag} {
 			testfarm.AttachP2pengine(t, f, f.Nodes[i]).Change(func(r *p2pengineapi.Report) { r.Running[running] = 1 })
 		}
+
 		time.Sleep(time.Minute)
-		wantFirstLine(t, f.Nodes[0], false,
+		wantSummary(t, f.Nodes[0], false,
 			"^The farm works, but 1 of 2 hosts are running an older version .*"+testfarm.WebStable)
 	})
 }
 
-func TestOneFailedRequestToAnUpstreamIsOnlyANotice(t *testing.T) {
+func TestStatusDegradesOnSecondUpstreamError(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 1})
 		f.Hub.MustFault(hub.Fault{Ref: "broken", Do: hub.Status, Status: http.StatusInternalServerError})
 		for _, degraded := range []bool{false, true} {
 			testfarm.StatusOf(t, f.Nodes[0], http.MethodHead, testfarm.Web+"/manifests/broken", testfarm.AcceptAll...)
-			wantFirstLine(t, f.Nodes[0], degraded, "docker.io fails on 1 of 1 members")
+			wantSummary(t, f.Nodes[0], degraded, "docker.io fails on 1 of 1 members")
 			time.Sleep(time.Minute)
 		}
 	})
 }
 
-func TestKeepingAPinnedTagFollowsThePin(t *testing.T) {
+func TestWarmFollowsPin(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.RolloutFarm(t, 1)
 		good := testfarm.WebAt(testfarm.PutImage(t, f, 4907, testfarm.Web, "stable", 2048))
 		testfarm.Operate(t, f, imageapi.SetPin, testfarm.WebStable, imageapi.Request{})
 		testfarm.BlockImage(t, f, testfarm.WebAt(testfarm.PutImage(t, f, 4908, testfarm.Web, "stable", 2048)).String())
+
 		r := testfarm.Operate(t, f, imageapi.Warm, testfarm.WebStable,
 			imageapi.Request{TTLSeconds: testfarm.Hour, FollowPins: true})
 		if r.Images[0].Name.Digest != good.Digest {
-			t.Errorf("the hosts are warmed with %s; want the pin %s", r.Images[0].Name, good)
+			t.Errorf("warmed image = %s; want the pinned image %s", r.Images[0].Name, good)
 		}
 	})
 }
 
-func TestANewHostUnpacksOnlyWantedImagesAndPinnedOnesFirst(t *testing.T) {
+// A new host skips the images of superseded and failed deployments, and unpacks pinned images before other images.
+func TestNewHostUnpacksPinnedImagesFirst(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.RolloutFarm(t, 1)
 		testfarm.AttachP2pengine(t, f, f.Nodes[0])
@@ -182,9 +202,10 @@ func TestANewHostUnpacksOnlyWantedImagesAndPinnedOnesFirst(t *testing.T) {
 			testfarm.Operate(t, f, end, testfarm.WebStable+"@"+i.Digest.String(), imageapi.Request{})
 			return i
 		}
-		deploy(4909, imageapi.SetPin) // superseded
+
+		deploy(4909, imageapi.SetPin) // the next deployment supersedes this one
 		wanted := deploy(4910, imageapi.SetPin)
-		deploy(4911, imageapi.ReleaseHolds) // failed
+		deploy(4911, imageapi.ReleaseHolds) // simulates a failed deployment
 		testfarm.PutImage(t, f, 4912, "a/first", "1", 2048)
 		testfarm.Operate(t, f, imageapi.Warm, "a/first:1", imageapi.Request{TTLSeconds: testfarm.Hour, Engine: true})
 
@@ -192,39 +213,42 @@ func TestANewHostUnpacksOnlyWantedImagesAndPinnedOnesFirst(t *testing.T) {
 		time.Sleep(time.Minute)
 		engine.Change(func(*p2pengineapi.Report) {
 			if got := engine.Orders.Images; len(got) != 2 || got[0].Image != wanted {
-				t.Errorf("orders = %+v; want %s, and then a/first", got, wanted)
+				t.Errorf("Orders.Images = %+v; want %s followed by a/first", got, wanted)
 			}
 		})
 	})
 }
 
-func TestP2pengineDoesNotDelayAStop(t *testing.T) {
+func TestEngineLongPollDoesNotDelayShutdown(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.RolloutFarm(t, 1)
 		client := f.Nodes[0].Admin()
 		orders, err := client.EngineOrders(t.Context(), p2pengineapi.Report{})
 		testfarm.NoError(t, err)
+
 		var poll sync.WaitGroup
 		defer poll.Wait()
 		poll.Go(func() { _, _ = client.EngineOrders(t.Context(), p2pengineapi.Report{Version: orders.Version}) })
 		time.Sleep(time.Second)
-		began := time.Now()
+
+		start := time.Now()
 		f.Nodes[0].Stop()
-		if took := time.Since(began); took > 2*time.Second {
-			t.Errorf("the stop took %v; want about a second", took)
+		if took := time.Since(start); took > 2*time.Second {
+			t.Errorf("Stop() took %v; want at most 2s", took)
 		}
 	})
 }
 
-func TestProbesEndSoonBehindAFirewall(t *testing.T) {
+func TestProbeTimesOutWhenPartitioned(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 1})
 		f.Network.Partition(f.Nodes[1].Host, f.Nodes[0].Host)
 		f.Network.Partition(f.Nodes[1].Host, f.HubHost)
+
 		start := time.Now()
 		probes, err := f.Nodes[1].Admin().Probe(t.Context())
 		testfarm.NoError(t, err)
-		testfarm.WantWithin(t, "the probes", time.Since(start), 10*time.Second)
+		testfarm.WantWithin(t, "Probe()", time.Since(start), 10*time.Second)
 		if len(probes.Members) != 1 || probes.Members[0].Error == "" || probes.Upstreams[oci.DockerHub] == "" {
 			t.Errorf("probes = %+v; want errors for the server and the upstream", probes)
 		}
