@@ -1,7 +1,6 @@
 package farmtest
 
 import (
-	"fmt"
 	"net/http"
 	"os"
 	"path"
@@ -21,16 +20,22 @@ import (
 // farm's own rate limit. Without credentials, the GET alone is enough.
 func TestAccessCheckNeedsAtMostOneHead(t *testing.T) {
 	t.Parallel()
-	for heads, changes := range [][]func(*node.Config){nil, {testfarm.MirrorCredentials}} {
-		t.Run(fmt.Sprint(heads), func(t *testing.T) {
+	for name, c := range map[string]struct {
+		changes   []func(*node.Config)
+		wantHeads int64
+	}{
+		"without farm credentials": {nil, 0},
+		"with farm credentials":    {[]func(*node.Config){testfarm.MirrorCredentials}, 1},
+	} {
+		t.Run(name, func(t *testing.T) {
 			inMirrorFarm(t, func(m mirrorFarm) {
 				m.Hub.SetPublic(testfarm.SecretRepo)
 				m.Want(http.StatusOK, "", m.Push("latest", ""), m.Nodes...)
-				if s := m.Hub.Stats(); s.ManifestHeads != int64(heads) || s.ManifestGets != 1 {
+				if s := m.Hub.Stats(); s.ManifestHeads != c.wantHeads || s.ManifestGets != 1 {
 					m.T.Errorf("two nodes sent %d HEAD and %d GET requests; want %d and 1",
-						s.ManifestHeads, s.ManifestGets, heads)
+						s.ManifestHeads, s.ManifestGets, c.wantHeads)
 				}
-			}, changes...)
+			}, c.changes...)
 		})
 	}
 }

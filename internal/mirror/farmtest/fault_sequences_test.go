@@ -23,35 +23,38 @@ var forbidden = hub.Fault{Kind: hub.Manifest, Do: hub.Status, Status: http.Statu
 func TestPolicyStillAppliesDuringOutage(t *testing.T) {
 	testsize.Heavy(t)
 	t.Parallel()
-	for _, user := range []string{"", "alice"} {
-		for _, rejectedRef := range []string{"tag", "digest"} {
-			t.Run(user+"/"+rejectedRef, func(t *testing.T) {
-				inMirrorFarm(t, func(m mirrorFarm) {
-					names := map[string]string{"tag": testfarm.MirrorTag}
-					pause := 61 * time.Minute
-					if user == "" {
-						names["digest"] = m.publish(m.Nodes...)
-					} else {
-						names["digest"] = m.Push("latest", "private")
-						pause = 6 * time.Minute
-						m.Want(200, user, testfarm.MirrorTag, m.Agent)
-					}
+	for name, c := range map[string]struct{ user, rejectedRef string }{
+		"public tag":     {"", "tag"},
+		"public digest":  {"", "digest"},
+		"private tag":    {"alice", "tag"},
+		"private digest": {"alice", "digest"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			inMirrorFarm(t, func(m mirrorFarm) {
+				names := map[string]string{"tag": testfarm.MirrorTag}
+				pause := 61 * time.Minute
+				if c.user == "" {
+					names["digest"] = m.publish(m.Nodes...)
+				} else {
+					names["digest"] = m.Push("latest", "private")
+					pause = 6 * time.Minute
+					m.Want(200, c.user, testfarm.MirrorTag, m.Agent)
+				}
 
-					fault := m.Hub.MustFault(forbidden)
-					time.Sleep(pause)
-					m.Want(412, user, names[rejectedRef], m.Agent)
+				fault := m.Hub.MustFault(forbidden)
+				time.Sleep(pause)
+				m.Want(412, c.user, names[c.rejectedRef], m.Agent)
 
-					testfarm.NoError(m.T, m.Hub.ClearFault(fault))
-					m.failUpstream(503)
-					for kind, name := range names {
-						if m.Get(m.Agent, user, name).Status == http.StatusOK {
-							m.T.Errorf("GET of the forbidden image by %s during the outage = 200; want an error status",
-								kind)
-						}
+				testfarm.NoError(m.T, m.Hub.ClearFault(fault))
+				m.failUpstream(503)
+				for kind, name := range names {
+					if m.Get(m.Agent, c.user, name).Status == http.StatusOK {
+						m.T.Errorf("GET of the forbidden image by %s during the outage = 200; want an error status",
+							kind)
 					}
-				})
+				}
 			})
-		}
+		})
 	}
 }
 
@@ -155,14 +158,14 @@ func TestUpstreamStaysReachableAfter403(t *testing.T) {
 // While anonymous requests are rate limited, an authenticated client still sees that a tag was moved or deleted (P16).
 func TestRateLimitAllowsAuthenticatedTagRefresh(t *testing.T) {
 	t.Parallel()
-	for _, change := range []string{"moved", "deleted"} {
-		t.Run(change, func(t *testing.T) {
+	for name, isMoved := range map[string]bool{"tag moved": true, "tag deleted": false} {
+		t.Run(name, func(t *testing.T) {
 			inMirrorFarm(t, func(m mirrorFarm) {
 				m.publish(m.Agent)
 				m.Hub.MustFault(hub.Fault{Kind: hub.Manifest, Anonymous: true, Do: hub.Status, Status: 429})
 				time.Sleep(2 * time.Second)
 
-				if change == "moved" {
+				if isMoved {
 					m.wantLatest(m.Push("latest", "moved"), "alice", m.Agent)
 					return
 				}

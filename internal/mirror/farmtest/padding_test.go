@@ -19,17 +19,20 @@ func TestRejectionTimeHidesCachedLayers(t *testing.T) {
 		for _, user := range []string{"", "bob"} {
 			header := testfarm.BearerOf(t, m.Farm, user, r.repo)
 
-			for place, holders := range map[string][]*testfarm.Node{
-				"no node":   nil,
-				"a peer":    {m.Server},
-				"this node": {m.Agent},
+			for place, c := range map[string]struct {
+				content string // makes the layer unique
+				holders []*testfarm.Node
+			}{
+				"no node":       {"no node", nil},
+				"a peer":        {"a peer", []*testfarm.Node{m.Server}},
+				"the same node": {"this node", []*testfarm.Node{m.Agent}},
 			} {
-				data := fmt.Append(nil, "secret ", user, place)
+				data := fmt.Append(nil, "secret ", user, c.content)
 				for m.Owner(testfarm.Sum256(data)) != m.Server {
 					data = append(data, '.')
 				}
 				secret := testfarm.PutData(t, m.Farm, testfarm.SecretRepo, data)
-				m.Want(http.StatusOK, "alice", "blobs/"+secret.String(), holders...)
+				m.Want(http.StatusOK, "alice", "blobs/"+secret.String(), c.holders...)
 
 				r.manifest = testfarm.ManifestOf(t, oci.MediaTypeOCIManifest, map[string]any{
 					"config": r.blobs[0],

@@ -194,11 +194,14 @@ func TestNewlyPrivateRepoDeniesTags(t *testing.T) {
 // not detected the change yet.
 func TestNewlyPrivateRepoDeniesNewContent(t *testing.T) {
 	t.Parallel()
-	for name, path := range map[string]func(i *images.Image) string{
-		"by tag":      func(*images.Image) string { return "/manifests/latest" },
-		"by digest":   func(i *images.Image) string { return "/manifests/" + i.Digest.String() },
-		"a layer":     func(i *images.Image) string { return "/blobs/" + i.Layers[0].Digest.String() },
-		"a small one": func(i *images.Image) string { return "/blobs/" + i.Config.Digest.String() },
+	for name, c := range map[string]struct {
+		path        func(i *images.Image) string
+		mayServeOld bool // the node may respond with the old, public manifest
+	}{
+		"tag":    {path: func(*images.Image) string { return "/manifests/latest" }, mayServeOld: true},
+		"digest": {path: func(i *images.Image) string { return "/manifests/" + i.Digest.String() }},
+		"layer":  {path: func(i *images.Image) string { return "/blobs/" + i.Layers[0].Digest.String() }},
+		"config": {path: func(i *images.Image) string { return "/blobs/" + i.Config.Digest.String() }},
 	} {
 		t.Run(name, func(t *testing.T) {
 			testfarm.Test(t, func(t *testing.T) {
@@ -218,10 +221,10 @@ func TestNewlyPrivateRepoDeniesNewContent(t *testing.T) {
 
 				for at, n := range f.Nodes {
 					for range 2 {
-						r := n.Request(t.Context(), http.MethodGet, testfarm.OpenRepo+path(fresh),
+						r := n.Request(t.Context(), http.MethodGet, testfarm.OpenRepo+c.path(fresh),
 							testfarm.AcceptAll...)
 						if r.Status == http.StatusOK &&
-							(name != "by tag" || r.Header.Get("Docker-Content-Digest") == fresh.Digest.String()) {
+							(!c.mayServeOld || r.Header.Get("Docker-Content-Digest") == fresh.Digest.String()) {
 							t.Errorf("anonymous GET of new private content at node %d = 200; want an error", at)
 						}
 					}

@@ -90,8 +90,8 @@ func TestPolicyMessageForwardedOnlyIfAnonymous(t *testing.T) {
 func TestBannedHostIsBypassedAndReported(t *testing.T) {
 	testsize.Heavy(t)
 	t.Parallel()
-	for _, banned := range []int{1, 3} { // a server and an agent
-		t.Run(fmt.Sprint("node-", banned), func(t *testing.T) {
+	for name, banned := range map[string]int{"server": 1, "agent": 3} {
+		t.Run(name, func(t *testing.T) {
 			testfarm.Test(t, func(t *testing.T) {
 				f := testfarm.Start(t, testfarm.Options{Servers: 3, Agents: 2})
 				n := f.Nodes[banned]
