@@ -187,7 +187,7 @@ func TestAttestationAloneDoesNotCountAsImage(t *testing.T) {
 		f := testfarm.RolloutFarm(t, 1)
 		a := pushAttested(t, f)
 
-		f.Nodes[0].Request(t.Context(), http.MethodGet, testfarm.Web+"/manifests/stable", testfarm.AcceptAll...)
+		testfarm.GetManifest(t, f.Nodes[0], testfarm.Web+"/manifests/stable")
 		testfarm.NoError(t, testfarm.PullImage(t.Context(), f.Nodes[0], testfarm.Web, a.attestation.Digest.String()))
 		testfarm.AwaitBlobs(f, f.Nodes[0], a.attestation)
 

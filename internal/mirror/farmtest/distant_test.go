@@ -223,8 +223,8 @@ func TestPrefetchDoesNotFloodFailingCDN(t *testing.T) {
 					time.Sleep(5 * time.Second)
 				}
 
-				if got := f.Hub.Stats().Faulted; got > c.maxRequests {
-					t.Errorf("the CDN received %d requests; want at most %d", got, c.maxRequests)
+				if got := f.Hub.Stats().Faulted; got == 0 || got > c.maxRequests {
+					t.Errorf("the CDN received %d requests; want 1 to %d", got, c.maxRequests)
 				}
 			})
 		})

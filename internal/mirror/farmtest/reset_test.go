@@ -34,8 +34,8 @@ func TestPrefetchDoesNotFloodResettingUpstream(t *testing.T) {
 		wait()
 		time.Sleep(20 * time.Second)
 
-		if got := f.Hub.Stats().Faulted; got > maxRequests {
-			t.Errorf("the upstream received %d requests; want at most %d", got, maxRequests)
+		if got := f.Hub.Stats().Faulted; got == 0 || got > maxRequests {
+			t.Errorf("the upstream received %d requests; want 1 to %d", got, maxRequests)
 		}
 	})
 }

@@ -235,17 +235,24 @@ func TestUnreachableUpstreamFailsFast(t *testing.T) {
 
 // Neither an unresponsive repository nor an error status from the /v2/ probe marks an upstream as unreachable (P16).
 func TestUpstreamStaysReachableIfOneRepoHangs(t *testing.T) {
-	inMirrorFarm(t, func(m mirrorFarm) {
+	testfarm.Test(t, func(t *testing.T) {
+		// Probes carry no token, so with authentication enabled they would get a 401 before the Ping fault applies.
+		m := startMirrorFarm(t, testfarm.Options{Servers: 1, Agents: 1, Hub: hub.Config{AuthOff: true}})
 		m.Hub.MustFault(hub.Fault{Repo: testfarm.SecretRepo, Do: hub.Hang})
 		m.Hub.MustFault(hub.Fault{Kind: hub.Ping, Do: hub.Status, Status: http.StatusBadGateway})
 		m.Hub.MustFault(hub.Fault{Kind: hub.Manifest, Repo: testfarm.Web, Do: hub.Delay, Wait: 3 * time.Second})
+		before := m.Hub.Stats().Pings
 
 		var hanging sync.WaitGroup
 		defer hanging.Wait()
 		for seed := range uint64(4) {
 			hanging.Go(func() { m.Get(m.Agent, "", fmt.Sprint("manifests/", seed)) })
 			time.Sleep(10 * time.Second)
-			wantImage(m.T, m.Agent, testfarm.Web, testfarm.PutImage(m.T, m.Farm, 5820+seed, testfarm.Web, "1", 3000))
+			wantImage(t, m.Agent, testfarm.Web, testfarm.PutImage(t, m.Farm, 5820+seed, testfarm.Web, "1", 3000))
+		}
+
+		if m.Hub.Stats().Pings == before {
+			t.Error("upstream returned 502 to no probes; want at least 1")
 		}
 	})
 }

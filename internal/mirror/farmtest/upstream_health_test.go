@@ -31,8 +31,10 @@ func TestStaleTagServedQuicklyIfUpstreamHangs(t *testing.T) {
 
 		for i := range uint64(6) {
 			tag := fmt.Sprint(i)
-			testfarm.PutImage(t, f, 8300+i, "library/app", tag, 3000)
-			old[tag], _ = resolve(agent, tag)
+			old[tag] = testfarm.PutImage(t, f, 8300+i, "library/app", tag, 3000).Digest.String()
+			if got, _ := resolve(agent, tag); got != old[tag] {
+				t.Fatalf("HEAD of tag %s before the outage = %q; want %s", tag, got, old[tag])
+			}
 		}
 
 		time.Sleep(testfarm.MirrorTagTTL)
