@@ -46,7 +46,7 @@ func (f *farm) testThreeServers(t *testing.T) {
 	serverToken := token.NewSecret().ServerToken().Text()
 	f.changeTokens(t, serverToken, serverToken)
 
-	pullNew := func(version string) {
+	pullNew := func(label, version string) {
 		name := "docker.io/team/servers:" + version
 		var layers []images.Blob
 		for i := range 4 { // Use several layers to spread the unpacking across servers.
@@ -54,7 +54,7 @@ func (f *farm) testThreeServers(t *testing.T) {
 		}
 		image := f.put(t, name, layers...)
 
-		f.step(t, version, func(t *testing.T, h *host) {
+		f.step(t, label, func(t *testing.T, h *host) {
 			for _, layer := range image.Layers {
 				h.unpackedDigest(t, name, layer)
 			}
@@ -68,9 +68,9 @@ func (f *farm) testThreeServers(t *testing.T) {
 		})
 	}
 
-	pullNew("three")
+	pullNew("all servers running", "three")
 	f.serverNode.Kill()
-	pullNew("two")
+	pullNew("one server down", "two")
 }
 
 // unpackedDigest polls the host's node until a server has unpacked layer, and returns the unpacked layer's digest.

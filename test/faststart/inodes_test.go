@@ -52,15 +52,22 @@ func (f *farm) testInodeNumbers(t *testing.T) {
 // identifies hard links by inode number alone, and layers with the same structure have the same inode numbers.
 func (f *farm) testCopyHardLinks(t *testing.T) {
 	h := f.docker
-	for tag, padding := range map[string][]entry{"same-numbers": nil, "other-numbers": {file("padding", "")}} {
-		t.Run(tag, func(t *testing.T) {
-			name := "docker.io/team/copies:" + tag
+	for _, c := range []struct {
+		name    string
+		tag     string
+		padding []entry // extra files that shift the upper layer's inode numbers
+	}{
+		{"colliding inode numbers", "same-numbers", nil},
+		{"distinct inode numbers", "other-numbers", []entry{file("padding", "")}},
+	} {
+		t.Run(c.name, func(t *testing.T) {
+			name := "docker.io/team/copies:" + c.tag
 			hardLinked := func(name string) []entry {
 				first := "links/" + name
 				return []entry{directory("links"), file(first, name), linkEntry(tar.TypeLink, first+"2", first)}
 			}
 			lower := f.layer(t, images.Gzip, hardLinked("a")...)
-			upper := f.layer(t, images.Gzip, append(hardLinked("b"), padding...)...)
+			upper := f.layer(t, images.Gzip, append(hardLinked("b"), c.padding...)...)
 			f.unpack(t, name, f.put(t, name, lower, upper))
 
 			h.pullAndRun(t, name)
@@ -94,7 +101,7 @@ func (f *farm) testCopyHardLinks(t *testing.T) {
 			check("cp and commit", func(name string) string { return fromContainer("tmp/" + path.Base(name)) })
 
 			h.removeContainer(t)
-			h.docker(t, "run", "--detach", "--name", container, "--network", "none", "--volume", tag+":/links", name)
+			h.docker(t, "run", "--detach", "--name", container, "--network", "none", "--volume", c.tag+":/links", name)
 			check("volume initialization", fromContainer)
 		})
 	}

@@ -18,9 +18,16 @@ import (
 // upstream only once (P1).
 func TestFarmFormsInAnyStartOrder(t *testing.T) {
 	t.Parallel()
-	for name, maxPause := range map[string]time.Duration{"at once": 1, "one by one": 2 * time.Second} {
-		t.Run(name, func(t *testing.T) {
-			if name == "at once" {
+	for _, c := range []struct {
+		name     string
+		maxPause time.Duration // upper limit of the random delay between host starts
+		longOnly bool
+	}{
+		{name: "simultaneous start", maxPause: time.Nanosecond, longOnly: true},
+		{name: "staggered start", maxPause: 2 * time.Second},
+	} {
+		t.Run(c.name, func(t *testing.T) {
+			if c.longOnly {
 				systemtest.OnlyLong(t, "the other fleet tests also start hosts concurrently")
 			}
 			f := newFleet(t, "72h")
@@ -30,7 +37,7 @@ func TestFarmFormsInAnyStartOrder(t *testing.T) {
 
 			for _, r := range roles {
 				f.add(r)
-				time.Sleep(rand.N(maxPause))
+				time.Sleep(rand.N(c.maxPause))
 			}
 			f.awaitReady(f.hosts...)
 			f.awaitHealthy()
@@ -59,15 +66,16 @@ func TestRollingReplacementPreservesData(t *testing.T) {
 		name     string
 		stop     func(*fleet, *host)
 		newFirst bool // wait until the replacement is ready before stopping the old host
+		longOnly bool
 	}{
-		{"SIGTERM", (*fleet).terminate, false},
-		{"kill", kill, false},
-		{"kill after replacement is ready", kill, true},
-		{"drain", drain, false},
+		{name: "SIGTERM", stop: (*fleet).terminate, longOnly: true},
+		{name: "SIGKILL", stop: kill},
+		{name: "SIGKILL after replacement is ready", stop: kill, newFirst: true, longOnly: true},
+		{name: "drain", stop: drain, longOnly: true},
 	} {
 		t.Run(c.name, func(t *testing.T) {
-			if c.name != "kill" {
-				systemtest.OnlyLong(t, "the \"kill\" subtest also covers replacing every host")
+			if c.longOnly {
+				systemtest.OnlyLong(t, "the SIGKILL subtest also covers replacing every host")
 			}
 
 			f := startFleet(t, 4, "5m")
