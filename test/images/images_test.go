@@ -91,9 +91,16 @@ func TestBuildDescriptorsMatchContent(t *testing.T) {
 				t.Errorf("manifest digest = %s; want %s", image.Digest, got)
 			}
 
+			if got := digest.FromBytes(readFile(t, image.Config.Path)); got != image.Config.Digest {
+				t.Errorf("config digest = %s; want %s", image.Config.Digest, got)
+			}
 			var config v1.Image
 			if err := json.Unmarshal(readFile(t, image.Config.Path), &config); err != nil {
 				t.Fatal(err)
+			}
+
+			if len(image.Layers) != len(spec.Layers) {
+				t.Fatalf("Build() returned %d layers; want %d", len(image.Layers), len(spec.Layers))
 			}
 			for i, l := range image.Layers {
 				raw := readFile(t, l.Path)
@@ -144,8 +151,8 @@ func TestRandomHonorsSizeAndSeed(t *testing.T) {
 		t.Error("Random() returned the same digest for seeds 1 and 2; want different digests")
 	}
 
-	if _, err := images.Random(t.TempDir(), 1, 100); err == nil {
-		t.Error("Random() with a 100-byte layer succeeded; want an error")
+	if _, err := images.Random(t.TempDir(), 1, 100); err == nil || !strings.Contains(err.Error(), "below the minimum") {
+		t.Errorf("Random() with a 100-byte layer returned %v; want a minimum size error", err)
 	}
 }
 

@@ -188,6 +188,9 @@ func TestPullCopiesBlobOncePerZone(t *testing.T) {
 				c.Zones = zones
 			})
 			checkAtMost(t, "blob copies transferred per remote zone", r.CrossRatio, 1.1)
+			if r.CrossRatio < 1 {
+				t.Errorf("blob copies transferred per remote zone = %.3f; want at least 1", r.CrossRatio)
+			}
 			checkFetchedOnce(t, r)
 		}
 	}
@@ -202,9 +205,16 @@ func TestRunIsDeterministic(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	b, _ := sim.Run(cfg)
+	b, err := sim.Run(cfg)
+	if err != nil {
+		t.Fatal(err)
+	}
+
 	cfg.Seed++
-	c, _ := sim.Run(cfg)
+	c, err := sim.Run(cfg)
+	if err != nil {
+		t.Fatal(err)
+	}
 
 	if a != b {
 		t.Errorf("Run() returned different results for the same seed:\n%+v\n%+v", a, b)
@@ -221,7 +231,10 @@ func TestValidateReportsAllErrors(t *testing.T) {
 		t.Fatal("Validate() = nil for an invalid config; want an error")
 	}
 
-	for _, want := range []string{"hosts", "size", "rtt", "loss", "sneeze"} {
+	for _, want := range []string{
+		"hosts is 0", "size", "piece", "rates", "rtt", "cores", "loss", "zones", "outstanding", "sneeze",
+		"at least 2 hosts",
+	} {
 		if !strings.Contains(err.Error(), want) {
 			t.Errorf("Validate() = %v; want an error that mentions %q", err, want)
 		}
