@@ -191,38 +191,40 @@ func TestLaneTamperingDoesNotFailPull(t *testing.T) {
 	isLarge := func(size int) bool { return size > 8<<10 }
 	isSmall := func(size int) bool { return size < 1<<10 }
 
-	for name, tamper := range map[string]func(data, earlier []byte) []byte{
-		"corrupt pieces":   flip(isLarge, func(size int) int { return size / 2 }),
-		"corrupt requests": flip(isSmall, func(size int) int { return size - 1 }),
-		"corrupt frames":   flip(isSmall, func(size int) int { return size / 3 }),
-		"injected data":    func(data, _ []byte) []byte { return append(data, "injected"...) },
-		"stalls":           func(_, _ []byte) []byte { return nil },
-		"forged busy status": func(data, _ []byte) []byte {
+	for name, c := range map[string]struct {
+		tamper         func(data, earlier []byte) []byte
+		mayTryUpstream bool // the attack slows the swarm enough to trigger a trial download
+	}{
+		"corrupt pieces":   {tamper: flip(isLarge, func(size int) int { return size / 2 })},
+		"corrupt requests": {tamper: flip(isSmall, func(size int) int { return size - 1 })},
+		"corrupt frames":   {tamper: flip(isSmall, func(size int) int { return size / 3 })},
+		"injected data":    {tamper: func(data, _ []byte) []byte { return append(data, "injected"...) }},
+		"dropped data":     {tamper: func(_, _ []byte) []byte { return nil }, mayTryUpstream: true},
+		"forged busy status": {tamper: func(data, _ []byte) []byte {
 			// Match the encoded status field, followed by the protobuf tag of the load field.
 			if i := bytes.Index(data[:min(len(data), 64)], []byte{8, 1, 16}); i >= 0 {
 				data[i+1] = 2
 			}
 			return data
-		},
-		"replayed data": func(data, earlier []byte) []byte {
+		}},
+		"replayed data": {tamper: func(data, earlier []byte) []byte {
 			if earlier != nil && isLarge(len(data)) {
 				return earlier
 			}
 			return data
-		},
+		}},
 	} {
 		t.Run(name, func(t *testing.T) {
 			testfarm.Test(t, func(t *testing.T) {
 				const size = 40 * mib
-				tap := &wiretap{tamper: tamper}
+				tap := &wiretap{tamper: c.tamper}
 				f := startTapped(t, tap, false, false, false)
 				d := testfarm.PutOwnedBy(t, f, f.Nodes[0], 4810, size)
 
 				testfarm.WantWithin(t, "the pull", testfarm.StartPulls(t, testfarm.BlobPull(t, d), f.Nodes...)(),
 					time.Minute)
-				mayTryUpstream := name == "stalls" // as beside any slow swarm
 				isReadAgain := testfarm.UpstreamBytes(f, d) > size+mib
-				if tap.tampered.Load() == 0 || (isReadAgain && !mayTryUpstream) {
+				if tap.tampered.Load() == 0 || (isReadAgain && !c.mayTryUpstream) {
 					t.Errorf("wiretap modified %d chunks, upstream sent %d bytes; want at least 1 chunk and 1 copy",
 						tap.tampered.Load(), testfarm.UpstreamBytes(f, d))
 				}

@@ -183,23 +183,23 @@ func TestCorruptUpstreamDataFailsPull(t *testing.T) {
 	testsize.Heavy(t)
 	t.Parallel()
 	for name, c := range map[string]struct {
+		seed  uint64
 		size  int
 		fault hub.Fault
 	}{
-		"first piece":      {5 * mib, hub.Fault{Do: hub.FlipAt, At: 100}},
-		"middle":           {5 * mib, hub.Fault{Do: hub.FlipAt, At: 2*mib + 5}},
-		"last byte":        {5 * mib, hub.Fault{Do: hub.FlipAt, At: 5*mib - 1}},
-		"small":            {2000, hub.Fault{Do: hub.FlipAt, At: 7}},
-		"one piece":        {700 << 10, hub.Fault{Do: hub.FlipAt, At: 7}},
-		"too long":         {3 * mib, hub.Fault{Do: hub.WrongLength, At: 10}},
-		"too short":        {3 * mib, hub.Fault{Do: hub.WrongLength, At: -10}},
-		"small, too short": {3000, hub.Fault{Do: hub.WrongLength, At: -10}},
+		"first piece":          {227, 5 * mib, hub.Fault{Do: hub.FlipAt, At: 100}},
+		"middle piece":         {192, 5 * mib, hub.Fault{Do: hub.FlipAt, At: 2*mib + 5}},
+		"last byte":            {213, 5 * mib, hub.Fault{Do: hub.FlipAt, At: 5*mib - 1}},
+		"small blob":           {185, 2000, hub.Fault{Do: hub.FlipAt, At: 7}},
+		"single-piece blob":    {213, 700 << 10, hub.Fault{Do: hub.FlipAt, At: 7}},
+		"body too long":        {206, 3 * mib, hub.Fault{Do: hub.WrongLength, At: 10}},
+		"body too short":       {213, 3 * mib, hub.Fault{Do: hub.WrongLength, At: -10}},
+		"small blob too short": {262, 3000, hub.Fault{Do: hub.WrongLength, At: -10}},
 	} {
 		t.Run(name, func(t *testing.T) {
 			testfarm.Test(t, func(t *testing.T) {
 				f := testfarm.Start(t, testfarm.Options{Servers: 3})
-				d := testfarm.PutBlob(t, f, 150+uint64(len(name)*7)+uint64(c.size)+uint64(c.fault.At), c.size,
-					"library/wrong")
+				d := testfarm.PutBlob(t, f, c.seed+uint64(c.size)+uint64(c.fault.At), c.size, "library/wrong")
 				c.fault.Kind = hub.Blob
 				c.fault.Ref = d.String()
 				c.fault.Method = http.MethodGet

@@ -179,23 +179,24 @@ func TestWrongSizeInHeaderIsCorrected(t *testing.T) {
 	testsize.Heavy(t)
 	t.Parallel()
 	for name, c := range map[string]struct {
+		seed   uint64
 		size   int64
 		faults []hub.Fault
 	}{
-		"header too long":            {3 * mib, []hub.Fault{{Do: hub.WrongHeader, At: 7}}},
-		"header too long, no ranges": {3 * mib, []hub.Fault{{Do: hub.WrongHeader, At: 7}, {Do: hub.NoRange}}},
-		"header too long by a piece": {
-			3 * mib, []hub.Fault{{Do: hub.WrongHeader, At: mib}, {Do: hub.NoRange}},
+		"length too large":            {7115, 3 * mib, []hub.Fault{{Do: hub.WrongHeader, At: 7}}},
+		"length too large, no ranges": {7126, 3 * mib, []hub.Fault{{Do: hub.WrongHeader, At: 7}, {Do: hub.NoRange}}},
+		"length too large by one piece": {
+			7126, 3 * mib, []hub.Fault{{Do: hub.WrongHeader, At: mib}, {Do: hub.NoRange}},
 		},
-		"header and body too long":            {3 * mib, []hub.Fault{{Do: hub.WrongLength, At: 7}, {Do: hub.NoRange}}},
-		"header too long for a small layer":   {5000, []hub.Fault{{Do: hub.WrongHeader, At: 7}}},
-		"no header and no ranges":             {3*mib + 5, []hub.Fault{{Do: hub.NoLength}}},
-		"no header for a small layer, either": {5000, []hub.Fault{{Do: hub.NoLength}}},
+		"trailing data":                 {7124, 3 * mib, []hub.Fault{{Do: hub.WrongLength, At: 7}, {Do: hub.NoRange}}},
+		"small layer, length too large": {7133, 5000, []hub.Fault{{Do: hub.WrongHeader, At: 7}}},
+		"missing length, no ranges":     {7123, 3*mib + 5, []hub.Fault{{Do: hub.NoLength}}},
+		"small layer, missing length":   {7135, 5000, []hub.Fault{{Do: hub.NoLength}}},
 	} {
 		t.Run(name, func(t *testing.T) {
 			testfarm.Test(t, func(t *testing.T) {
 				f := testfarm.Start(t, testfarm.Options{Servers: 2})
-				i := testfarm.PutImage(t, f, 7100+uint64(len(name)), "library/size", "latest", c.size)
+				i := testfarm.PutImage(t, f, c.seed, "library/size", "latest", c.size)
 				for _, fault := range c.faults {
 					fault.Kind = hub.Blob
 					f.Hub.MustFault(fault)
@@ -219,22 +220,22 @@ func TestWrongSizeDoesNotBreakRanges(t *testing.T) {
 	t.Parallel()
 	const size = 3*mib + 5
 	for name, c := range map[string]struct {
+		seed    uint64
 		claimed int // size listed in the manifest, or 0 for no manifest
 		fault   hub.Fault
 	}{
-		"header too long":                      {size, hub.Fault{Do: hub.WrongHeader, At: 7}},
-		"header and body too long":             {size, hub.Fault{Do: hub.WrongLength, At: 7}},
-		"no header":                            {size, hub.Fault{Do: hub.NoLength}},
-		"ranges of a larger blob":              {size, hub.Fault{Do: hub.WrongTotal, At: 7}},
-		"manifest too large":                   {size + mib, hub.Fault{Do: hub.Delay, Wait: time.Millisecond}},
-		"ranges of a larger blob, no manifest": {0, hub.Fault{Do: hub.WrongTotal, At: 7}},
+		"length too large":                 {7165, size, hub.Fault{Do: hub.WrongHeader, At: 7}},
+		"trailing data":                    {7174, size, hub.Fault{Do: hub.WrongLength, At: 7}},
+		"missing length":                   {7159, size, hub.Fault{Do: hub.NoLength}},
+		"wrong Content-Range":              {7173, size, hub.Fault{Do: hub.WrongTotal, At: 7}},
+		"wrong size in manifest":           {7168, size + mib, hub.Fault{Do: hub.Delay, Wait: time.Millisecond}},
+		"wrong Content-Range, no manifest": {7186, 0, hub.Fault{Do: hub.WrongTotal, At: 7}},
 	} {
 		t.Run(name, func(t *testing.T) {
 			testfarm.Test(t, func(t *testing.T) {
 				f := testfarm.Start(t, testfarm.Options{Servers: 2})
-				seed := 7150 + uint64(len(name))
-				data := testfarm.RandomBytes(seed, size)
-				d := testfarm.PutBlob(t, f, seed, size, "library/parts")
+				data := testfarm.RandomBytes(c.seed, size)
+				d := testfarm.PutBlob(t, f, c.seed, size, "library/parts")
 				if c.claimed > 0 {
 					raw := fmt.Appendf(nil,
 						`{"schemaVersion":2,"mediaType":%q,`+
@@ -277,18 +278,19 @@ func TestWrongSizeDoesNotBreakRanges(t *testing.T) {
 func TestWrongSizeInManifestIsIgnored(t *testing.T) {
 	t.Parallel()
 	for name, c := range map[string]struct {
+		seed    uint64
 		claimed int
 		fault   *hub.Fault
 	}{
-		"too small":            {2 * mib, nil},
-		"too large":            {4 * mib, nil},
-		"too small, no header": {2 * mib, &hub.Fault{Kind: hub.Blob, Do: hub.NoLength}},
-		"too large, no header": {4 * mib, &hub.Fault{Kind: hub.Blob, Do: hub.NoLength}},
+		"size too small":                    {7209, 2 * mib, nil},
+		"size too large":                    {7209, 4 * mib, nil},
+		"size too small, no Content-Length": {7220, 2 * mib, &hub.Fault{Kind: hub.Blob, Do: hub.NoLength}},
+		"size too large, no Content-Length": {7220, 4 * mib, &hub.Fault{Kind: hub.Blob, Do: hub.NoLength}},
 	} {
 		t.Run(name, func(t *testing.T) {
 			testfarm.Test(t, func(t *testing.T) {
 				f := testfarm.Start(t, testfarm.Options{Servers: 1})
-				d := testfarm.PutBlob(t, f, 7200+uint64(len(name)), 3*mib, "library/claim")
+				d := testfarm.PutBlob(t, f, c.seed, 3*mib, "library/claim")
 				raw := fmt.Appendf(nil,
 					`{"schemaVersion":2,"mediaType":%q,"config":{"mediaType":"a/b","digest":%q,"size":%d},"layers":[]}`,
 					oci.MediaTypeOCIManifest, d, c.claimed)
