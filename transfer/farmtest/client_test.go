@@ -82,6 +82,9 @@ func TestClientStallDoesNotBlockOthers(t *testing.T) {
 			if err != nil || n != size-1000 {
 				t.Errorf("reading the rest of the stalled response = %d bytes, %v; want %d bytes", n, err, size-1000)
 			}
+			if r.digest() != d.String() {
+				t.Errorf("response digest = %s; want %s", r.digest(), d)
+			}
 		}
 	})
 }
@@ -246,6 +249,9 @@ func TestClientResumesWithRangeRequest(t *testing.T) {
 				t.Fatal(err)
 			}
 			_ = r.conn.Close()
+			if got, want := [sha256.Size]byte(sum.Sum(nil)), sha256.Sum256(data[:3*mib+77]); got != want {
+				t.Errorf("SHA-256 of the interrupted response = %x; want %x", got, want)
+			}
 
 			rest := n.Request(ctx, http.MethodGet, "library/resumed/blobs/"+d.String(), "Range",
 				fmt.Sprintf("bytes=%d-", 3*mib+77))

@@ -15,11 +15,14 @@ func TestPassThroughRejectsCorruptUpstream(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 1, Change: testfarm.FullDisk(0)})
 		data := testfarm.RandomBytes(1, 3*mib)
-		testfarm.PutData(t, f, testfarm.AppRepo, data)
+		d := testfarm.PutData(t, f, testfarm.AppRepo, data)
 		f.Hub.MustFault(hub.Fault{Kind: hub.Blob, Method: http.MethodGet, Do: hub.FlipAt, At: mib + 1})
 
 		if err := getWhole(f.Nodes[0], data); err == nil || errors.Is(err, testfarm.ErrCorruptData) {
 			t.Errorf("GET corrupt blob = %v; want an aborted response", err)
+		}
+		if got := testfarm.UpstreamBytes(f, d); got <= mib+1 {
+			t.Errorf("upstream sent %d bytes; want more than %d, the offset of the corrupt byte", got, mib+1)
 		}
 	})
 }

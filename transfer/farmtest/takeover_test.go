@@ -109,6 +109,9 @@ func TestSwarmSurvivesParentAndRootFailure(t *testing.T) {
 
 		for _, client := range survivors {
 			client.read(t, size/2)
+			if client.digest() != d.String() {
+				t.Errorf("response digest = %s; want %s", client.digest(), d)
+			}
 		}
 		if got := testfarm.UpstreamBytes(f, d); got != size {
 			t.Errorf("upstream sent %d bytes; want %d", got, size)

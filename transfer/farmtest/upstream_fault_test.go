@@ -80,8 +80,8 @@ func TestTruncatedDownloadWithoutRanges(t *testing.T) {
 		f.Hub.MustFault(hub.Fault{Kind: hub.Blob, Ref: d.String(), Do: hub.NoRange})
 
 		testfarm.PullAt(t, "library/cut", d, f.Nodes...)
-		if got := testfarm.UpstreamBytes(f, d); got > size+at {
-			t.Errorf("upstream sent %d bytes; want at most %d (the blob plus the truncated response)", got, size+at)
+		if got := testfarm.UpstreamBytes(f, d); got != size+at {
+			t.Errorf("upstream sent %d bytes; want %d (the blob plus the truncated response)", got, size+at)
 		}
 	})
 }
@@ -144,7 +144,9 @@ func TestPullSurvivesTransientUpstreamErrors(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 2})
 
 		for i, kind := range []hub.Kind{hub.Redirect, hub.Blob, hub.Token} {
-			d := testfarm.PutBlob(t, f, 130+uint64(i), 2*mib, "library/burst")
+			// Use a new repository each time, because a cached token would bypass the token service.
+			repo := fmt.Sprintf("library/burst-%d", i)
+			d := testfarm.PutBlob(t, f, 130+uint64(i), 2*mib, repo)
 			fault := hub.Fault{
 				Kind:   kind,
 				Ref:    d.String(),
@@ -157,7 +159,11 @@ func TestPullSurvivesTransientUpstreamErrors(t *testing.T) {
 			}
 			f.Hub.MustFault(fault)
 
-			testfarm.PullAt(t, "library/burst", d, f.Nodes...)
+			before := f.Hub.Stats().Faulted
+			testfarm.PullAt(t, repo, d, f.Nodes...)
+			if got := f.Hub.Stats().Faulted - before; got != 2 {
+				t.Errorf("upstream returned 500 for %d %s requests; want 2", got, kind)
+			}
 			if got := testfarm.UpstreamBytes(f, d); got != 2*mib {
 				t.Errorf("upstream sent %d bytes after failed %s requests; want %d", got, kind, 2*mib)
 			}
@@ -173,6 +179,9 @@ func TestPullRetriesExpiredRedirect(t *testing.T) {
 		f.Hub.MustFault(hub.Fault{Kind: hub.Redirect, Ref: d.String(), Do: hub.Expired, Count: 1})
 
 		testfarm.PullAt(t, "library/expired", d, f.Nodes...)
+		if got := f.Hub.Stats().Faulted; got != 1 {
+			t.Errorf("upstream sent %d expired redirects; want 1", got)
+		}
 		if got := testfarm.UpstreamBytes(f, d); got != size {
 			t.Errorf("upstream sent %d bytes; want %d", got, size)
 		}

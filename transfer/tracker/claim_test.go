@@ -82,8 +82,10 @@ func TestClaimExpires(t *testing.T) {
 			t.Error("isReading() = false immediately after a successful download; want true")
 		}
 
+		// The first peer claim is already gone, so add another for expire to remove.
+		c.compare(digestOf("other"), "a", &nodeClaim{node: "a"})
 		time.Sleep(timing.HintTTL + time.Second)
-		if c.expire(); c.isReading(d) || len(c.remote) > 0 {
+		if c.expire(); c.isReading(d) || len(c.local) > 0 || len(c.remote) > 0 {
 			t.Error("claims remain after HintTTL; want all claims expired")
 		}
 	})
