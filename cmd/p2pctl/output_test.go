@@ -82,16 +82,15 @@ type brokenPipe struct{}
 func (brokenPipe) Write([]byte) (int, error) { return 0, errors.New("broken pipe") }
 
 func TestRunReportsStdoutWriteError(t *testing.T) {
-	var stderr bytes.Buffer
 	for _, output := range []string{"table", "json"} {
+		var stderr bytes.Buffer
 		code := run(context.Background(), []string{"version", "--client", "-o", output}, brokenPipe{}, &stderr)
 		if code != exitFailed {
 			t.Errorf("version -o %s to a broken pipe: exit code %d; want %d", output, code, exitFailed)
 		}
-	}
-
-	if !strings.Contains(stderr.String(), "broken pipe") {
-		t.Errorf("stderr = %q; want it to report the broken pipe", stderr.String())
+		if !strings.Contains(stderr.String(), "broken pipe") {
+			t.Errorf("version -o %s: stderr = %q; want it to report the broken pipe", output, stderr.String())
+		}
 	}
 }
 

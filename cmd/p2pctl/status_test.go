@@ -104,8 +104,9 @@ func TestStatusPrintsEachProblemOnce(t *testing.T) {
 func TestStatusNoticeIsNotRed(t *testing.T) {
 	s := adminapi.FarmStatus{Warnings: []adminapi.Warning{{Kind: adminapi.WarnPin, Text: "a pin expires"}}}
 
-	if got := (statusView{colour: true}).text(s); strings.Contains(got, "\x1b") {
-		t.Errorf("status = %q; want no colour", got)
+	got := statusView{colour: true}.text(s)
+	if !strings.Contains(got, "a pin expires") || strings.Contains(got, "\x1b") {
+		t.Errorf("status = %q; want the notice without colour", got)
 	}
 }
 

@@ -204,7 +204,9 @@ func TestWarmFailureKeepsSharedTemporaryPin(t *testing.T) {
 		go func() { _, err := d.warm(t.Context(), time.Hour); done <- err }()
 		time.Sleep(2 * time.Second)
 
-		_, _ = d.warm(t.Context(), 5*time.Second)
+		if _, err := d.warm(t.Context(), 5*time.Second); err == nil {
+			t.Error("second warm() succeeded while layer downloads fail; want an error")
+		}
 		time.Sleep(20 * time.Second)
 		d.checkTagResolvesTo(d.v1)
 
@@ -223,8 +225,8 @@ func TestWarmFailureKeepsCachedTag(t *testing.T) {
 		d.failLayer(broken, http.MethodGet, http.StatusNotFound)
 		d.checkTagResolvesTo(d.v1)
 
-		if _, err := d.warm(t.Context(), time.Minute); err == nil {
-			t.Error("warm = nil; want an error for the missing layer")
+		if _, err := d.warm(t.Context(), time.Minute); !strings.Contains(fmt.Sprint(err), "the image is incomplete") {
+			t.Errorf("warm() = %v; want an error for the missing layer", err)
 		}
 		d.checkTagResolvesTo(d.v1)
 	})

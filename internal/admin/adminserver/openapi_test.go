@@ -215,6 +215,7 @@ func describePaths(t *testing.T, types schemas) map[string]object {
 func TestOpenAPIListsAcceptedParameters(t *testing.T) {
 	h := New(Default(), nil, nil, nil)
 
+	checked := 0
 	for _, o := range operations {
 		method, target, _ := strings.Cut(strings.ReplaceAll(o.route, "!", ""), " ")
 		r := httptest.NewRequest(method, target, nil)
@@ -222,10 +223,15 @@ func TestOpenAPIListsAcceptedParameters(t *testing.T) {
 			continue
 		}
 
+		checked++
 		accepted := h.endpoints[method+" "+r.URL.Path].params
 		if checkQuery(r, accepted) != nil || len(accepted) != len(r.URL.Query()) {
 			t.Errorf("%s accepts %q; want exactly the documented parameters", o.route, accepted)
 		}
+	}
+
+	if checked == 0 {
+		t.Error("isStrict() = false for every operation; want at least one operation to check")
 	}
 }
 

@@ -144,6 +144,9 @@ func TestQueryFarmToleratesManyHungMembers(t *testing.T) {
 		if took != 2*time.Second {
 			t.Errorf("QueryFarm took %v; want 2s", took)
 		}
+		if len(s.Members) != 1000 {
+			t.Errorf("QueryFarm returned %d members; want 1000", len(s.Members))
+		}
 		for _, m := range s.Members {
 			if want := m.ID == "m0000" || m.ID >= "m0900"; m.Answered != want {
 				t.Errorf("member %s: Answered = %v (error %q); want %v", m.ID, m.Answered, m.Error, want)
