@@ -15,7 +15,12 @@ import (
 // If the index file is damaged while the store is running, the store recovers without losing any blobs.
 func TestIndexRecoversFromDamageAtRunTime(t *testing.T) {
 	t.Parallel()
-	for _, name := range []string{"CutToNothing", "CutToHalf", "GarbageInside", "Lost"} {
+	for name, damage := range map[string]func(*testing.T, string){
+		"empty file":              truncateIndex(0),
+		"truncated to 50 percent": truncateIndex(50),
+		"corrupt pages":           corruptIndexPages,
+		"deleted":                 removeIndex,
+	} {
 		t.Run(name, func(t *testing.T) {
 			dir := t.TempDir()
 			var all [][]byte
@@ -34,7 +39,7 @@ func TestIndexRecoversFromDamageAtRunTime(t *testing.T) {
 				}
 
 				commit()
-				damages()[name](t, filepath.Join(dir, "index.db"))
+				damage(t, filepath.Join(dir, "index.db"))
 				for range 3 {
 					for k := range all {
 						_, _, _ = s.Record("tag", lastHex(all[:k+1])) // the lookup may fail, but must not crash

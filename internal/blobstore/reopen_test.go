@@ -37,66 +37,76 @@ func TestOpenSucceedsAfterClose(t *testing.T) {
 	}
 }
 
-// damages returns functions that damage an index file in different ways, keyed by subtest name.
-func damages() map[string]func(t *testing.T, index string) {
-	cut := func(part int64) func(*testing.T, string) {
-		return func(t *testing.T, index string) {
-			info, err := os.Stat(index)
-			if err != nil {
-				t.Fatal(err)
-			}
-			if err := os.Truncate(index, info.Size()*part/100); err != nil {
-				t.Fatal(err)
-			}
+// truncateIndex returns a function that truncates the index file to the given percentage of its size.
+func truncateIndex(percent int64) func(*testing.T, string) {
+	return func(t *testing.T, index string) {
+		info, err := os.Stat(index)
+		if err != nil {
+			t.Fatal(err)
+		}
+		if err := os.Truncate(index, info.Size()*percent/100); err != nil {
+			t.Fatal(err)
 		}
 	}
+}
 
-	return map[string]func(*testing.T, string){
-		"Untouched": func(*testing.T, string) {},
-		"Lost": func(t *testing.T, index string) {
-			if err := os.Remove(index); err != nil {
-				t.Fatal(err)
-			}
-		},
-		"CutToNothing":  cut(0),
-		"CutToATenth":   cut(10),
-		"CutToHalf":     cut(50),
-		"CutByATwelfth": cut(92),
-		"Garbage": func(t *testing.T, index string) {
-			if err := os.WriteFile(index, blobstoretest.Data(9, 100_000), 0o600); err != nil {
-				t.Fatal(err)
-			}
-		},
-		"GarbageInside": func(t *testing.T, index string) {
-			f, err := os.OpenFile(index, os.O_RDWR, 0)
-			if err != nil {
-				t.Fatal(err)
-			}
-			defer func() { _ = f.Close() }()
-			info, err := f.Stat()
-			if err != nil {
-				t.Fatal(err)
-			}
+func removeIndex(t *testing.T, index string) {
+	t.Helper()
+	if err := os.Remove(index); err != nil {
+		t.Fatal(err)
+	}
+}
 
-			junk := make([]byte, 512)
-			for at := int64(2 * os.Getpagesize()); at < info.Size(); at += int64(os.Getpagesize()) {
-				_, _ = rand.Read(junk)
-				if _, err := f.WriteAt(junk, at); err != nil {
-					t.Fatal(err)
-				}
-			}
-		},
-		"ADirectory": func(t *testing.T, index string) {
-			if err := errors.Join(os.Remove(index), os.Mkdir(index, 0o755)); err != nil {
-				t.Fatal(err)
-			}
-		},
+// overwriteIndex replaces the contents of the index file with random data.
+func overwriteIndex(t *testing.T, index string) {
+	t.Helper()
+	if err := os.WriteFile(index, blobstoretest.Data(9, 100_000), 0o600); err != nil {
+		t.Fatal(err)
+	}
+}
+
+// corruptIndexPages overwrites the start of every page except the two metadata pages with random data.
+func corruptIndexPages(t *testing.T, index string) {
+	t.Helper()
+	f, err := os.OpenFile(index, os.O_RDWR, 0)
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer func() { _ = f.Close() }()
+	info, err := f.Stat()
+	if err != nil {
+		t.Fatal(err)
+	}
+
+	junk := make([]byte, 512)
+	for at := int64(2 * os.Getpagesize()); at < info.Size(); at += int64(os.Getpagesize()) {
+		_, _ = rand.Read(junk)
+		if _, err := f.WriteAt(junk, at); err != nil {
+			t.Fatal(err)
+		}
+	}
+}
+
+func replaceIndexWithDir(t *testing.T, index string) {
+	t.Helper()
+	if err := errors.Join(os.Remove(index), os.Mkdir(index, 0o755)); err != nil {
+		t.Fatal(err)
 	}
 }
 
 // Open rebuilds a missing or corrupt index from the blob and metadata files (P9).
 func TestIndexRecoversFromDamageOnOpen(t *testing.T) {
-	for name, damage := range damages() {
+	for name, damage := range map[string]func(*testing.T, string){
+		"intact":                  func(*testing.T, string) {},
+		"deleted":                 removeIndex,
+		"empty file":              truncateIndex(0),
+		"truncated to 10 percent": truncateIndex(10),
+		"truncated to 50 percent": truncateIndex(50),
+		"truncated to 92 percent": truncateIndex(92),
+		"random data":             overwriteIndex,
+		"corrupt pages":           corruptIndexPages,
+		"replaced by directory":   replaceIndexWithDir,
+	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			dir := t.TempDir()

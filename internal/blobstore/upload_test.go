@@ -293,12 +293,17 @@ func TestUploadEnforcesSizeAndCountLimits(t *testing.T) {
 }
 
 func TestUploadResumesAfterDiskError(t *testing.T) {
-	for name, ops := range map[string]string{"write": "write", "sync": "sync", "rename": "rename", "create": "create"} {
+	for name, tc := range map[string]struct {
+		ops string
+		err error
+	}{
+		"write fails":  {"write", syscall.ENOSPC},
+		"sync fails":   {"sync", syscall.EIO},
+		"rename fails": {"rename", syscall.ENOSPC},
+		"create fails": {"create", syscall.ENOSPC},
+	} {
 		t.Run(name, func(t *testing.T) {
-			bad := &fault{err: syscall.ENOSPC, ops: ops, path: "uploads"}
-			if ops == "sync" {
-				bad.err = syscall.EIO
-			}
+			bad := &fault{err: tc.err, ops: tc.ops, path: "uploads"}
 			bad.disabled.Store(true)
 			s := openFaulty(t, bad, nil)
 			data := blobstoretest.Data(7, 3<<20)
