@@ -176,6 +176,9 @@ func TestReadRebuildsLostPieceList(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer func() { _ = b.Close() }()
+	if b.List() == nil {
+		t.Error("List() after reading the blob = nil; want a rebuilt piece list")
+	}
 	l, err := b.EnsureList(t.Context())
 	if err != nil || l.Known() != l.Count() || l.Header().Issuer != "n1" || !b.Checked() {
 		t.Errorf("EnsureList = %v, %v, Checked = %v; want a verified blob with a complete list issued by n1",
@@ -274,8 +277,9 @@ func TestWriteRangeVerifiesOnlyRequestedPieces(t *testing.T) {
 		t.Errorf("WriteRange over intact pieces = %d bytes, %v; want the requested data", got.Len(), err)
 	}
 
-	if err := r.Ready(t.Context(), 0); err == nil {
-		t.Error("Ready(0) with a corrupt first piece = nil; want an error")
+	err = r.Ready(t.Context(), 0)
+	if _, ok := errors.AsType[*oci.MismatchError](err); !ok {
+		t.Errorf("Ready(0) with a corrupt first piece = %v; want a MismatchError", err)
 	}
 }
 
@@ -323,8 +327,9 @@ func TestOnCorruptCanRepairBlob(t *testing.T) {
 		}
 	})
 
-	if got, err := blobstoretest.Read(t, s, d); err == nil {
-		t.Errorf("Read of corrupt blob = %d bytes, nil; want an error", len(got))
+	_, err := blobstoretest.Read(t, s, d)
+	if _, ok := errors.AsType[*oci.MismatchError](err); !ok {
+		t.Errorf("Read of corrupt blob = %v; want a MismatchError", err)
 	}
 	if repairErr != nil {
 		t.Fatalf("repairing the blob in OnCorrupt: %v", repairErr)

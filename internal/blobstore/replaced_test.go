@@ -46,7 +46,13 @@ func openRecreating(t *testing.T, data []byte) *blobstore.Store {
 	if err := s.PutManifest(d, data, blobstore.Origin{Repository: nginx, MediaType: "application/json"}); err != nil {
 		t.Fatal(err)
 	}
+
 	armed.Store(true)
+	t.Cleanup(func() {
+		if armed.Load() {
+			t.Error("the blob file was never opened, so the race was not simulated")
+		}
+	})
 	return s
 }
 

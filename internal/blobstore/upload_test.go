@@ -280,8 +280,9 @@ func TestUploadEnforcesSizeAndCountLimits(t *testing.T) {
 		t.Errorf("Commit of exactly MaxBlobSize bytes = %v; want nil", err)
 	}
 
+	// The second iteration checks that Cancel frees the upload slot.
+	s = openStore(t, func(c *blobstore.Config) { c.MaxUploads = 1 })
 	for range 2 {
-		s := openStore(t, func(c *blobstore.Config) { c.MaxUploads = 1 })
 		u := startUpload(t, s)
 		if _, err := s.StartUpload(team, oci.SHA256); !errors.Is(err, blobstore.ErrTooManyUploads) {
 			t.Errorf("second StartUpload = %v; want ErrTooManyUploads", err)

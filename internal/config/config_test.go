@@ -296,6 +296,9 @@ func TestLoadFlags(t *testing.T) {
 		c.Gossip.Listen != "127.0.0.2:3" || c.AdminSocket != "/tmp/s" ||
 		!reflect.DeepEqual(c.Gossip.Seeds, []string{"127.0.0.1:5946", "127.0.0.3:9"}) ||
 		c.Store.MaxBytes != 10<<30 || all.Log.Level != slog.LevelWarn ||
+		c.Name != "n" || c.Registry.ContainerPort != 7 ||
+		c.PeerListen != "127.0.0.2:1" || c.Gossip.Advertise != "127.0.0.2:4" ||
+		c.AdminListen != "127.0.0.2:5" || c.MetricsListen != "127.0.0.2:6" ||
 		!reflect.DeepEqual(c.Trust, trust.Config{Token: serverToken}) {
 		t.Errorf("Load with all flags set = %+v; want the flag values", all)
 	}

@@ -161,6 +161,16 @@ func TestEvictRemovesManifestOnlyInLRUPass(t *testing.T) {
 	if got, want := pool.names(), []string{"b", "manifest"}; !slices.Equal(got, want) {
 		t.Errorf("blobs after Evict = %v; want %v", got, want)
 	}
+
+	// Refill the cache and make MayEvict reject every blob, which forces Evict to use LRU order.
+	pool["a"] = eviction.Candidate{Size: 50, LastUse: 2}
+	s := newSpace(pool, func(c *eviction.Config) {
+		c.MayEvict = func(context.Context, []oci.Digest) []oci.Digest { return nil }
+	})
+	s.Evict(t.Context())
+	if got, want := pool.names(), []string{"b"}; !slices.Equal(got, want) {
+		t.Errorf("blobs after Evict in LRU order = %v; want %v", got, want)
+	}
 }
 
 // If a blob was used in the last ten minutes and MayEvict rejects it, the blob may be the farm's last copy. It is
@@ -247,6 +257,19 @@ func TestFloorKeepsSmallCacheOnLowDiskSpace(t *testing.T) {
 		t.Error("Full = true with a cache below the floor; want false")
 	}
 
+	s.Evict(t.Context())
+	if got, want := pool.names(), []string{"new", "old"}; !slices.Equal(got, want) {
+		t.Fatalf("blobs after Evict below the floor = %v; want %v", got, want)
+	}
+
+	// Above the floor, Evict shrinks the cache to LowMark * Floor (40 bytes) instead of emptying it.
+	pool["oldest"] = eviction.Candidate{Size: 30}
+	s.Evict(t.Context())
+	if got, want := pool.names(), []string{"new"}; !slices.Equal(got, want) {
+		t.Fatalf("blobs after Evict above the floor = %v; want %v", got, want)
+	}
+
+	pool["old"] = eviction.Candidate{Size: 30, LastUse: 1}
 	if _, err := s.Reserve(40, oci.Digest{}); err != nil || !slices.Equal(pool.names(), []string{"new"}) {
 		t.Errorf("Reserve(40) = %v, blobs = %v; want nil, [new]", err, pool.names())
 	}
