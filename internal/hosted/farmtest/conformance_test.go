@@ -45,20 +45,20 @@ func TestOCIDistributionConformance(t *testing.T) {
 		r := &roundRobin{nodes: f.Nodes}
 
 		for i, part := range []struct {
-			name string
+			repo string
 			do   func(conformance)
 		}{
 			{"pull", checkPull},
-			{"push blobs", checkBlobUploads},
-			{"push in parts", checkChunkedUpload},
-			{"push by mount", checkMounts},
-			{"push manifests", checkManifests},
+			{"push_blobs", checkBlobUploads},
+			{"push_in_parts", checkChunkedUpload},
+			{"push_by_mount", checkMounts},
+			{"push_manifests", checkManifests},
 			{"tags", checkTagList},
 			{"referrers", checkReferrers},
 			{"deletes", checkDeletes},
 		} {
 			for role, n := range map[string]*testfarm.Node{"server": f.Servers()[i%3], "agent": f.Agents()[i%2]} {
-				name := "conform/" + role + "/" + strings.ReplaceAll(part.name, " ", "_")
+				name := "conform/" + role + "/" + part.repo
 				part.do(conformance{testfarm.HostedAt(t, n, name), r})
 			}
 		}

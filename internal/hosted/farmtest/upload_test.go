@@ -43,11 +43,18 @@ func TestUploadSurvivesNodeRestart(t *testing.T) {
 // can retry the final request without uploading the data again.
 func TestUploadCommitCanBeRetried(t *testing.T) {
 	t.Parallel()
-	for name, minCopies := range map[string]int{"copies": 2, "quorum": 1} {
-		t.Run(name, func(t *testing.T) {
+	for _, tt := range []struct {
+		name          string
+		minCopies     int
+		blobsMayExist bool
+	}{
+		{"too few replicas", 2, false},
+		{"no quorum", 1, true},
+	} {
+		t.Run(tt.name, func(t *testing.T) {
 			testfarm.Test(t, func(t *testing.T) {
 				f := testfarm.Start(t, testfarm.Options{Servers: 3, Change: func(_ int, c *node.Config) {
-					c.Replicas.MinCopies = minCopies
+					c.Replicas.MinCopies = tt.minCopies
 				}})
 				h := testfarm.HostedAt(t, f.Nodes[0], "again/app")
 				config := h.Blob([]byte(`{"architecture":"amd64","os":"linux"}`))
@@ -79,7 +86,7 @@ func TestUploadCommitCanBeRetried(t *testing.T) {
 
 				for _, n := range f.Nodes {
 					for _, d := range []oci.Digest{testfarm.Sum256(one), testfarm.Sum256(two)} {
-						if name == "quorum" {
+						if tt.blobsMayExist {
 							continue // the leader may have accepted the blob before it detected the loss of quorum
 						}
 						h.At(n).Want(http.StatusNotFound, http.MethodHead, "/blobs/"+d.String(), nil)

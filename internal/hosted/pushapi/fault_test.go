@@ -147,7 +147,13 @@ func TestUploadResumesOnNewConnection(t *testing.T) {
 	data := randomBytes(1000)
 	d := oci.FromBytes(oci.SHA256, data)
 
-	for _, end := range []string{"cut", "silent"} {
+	for _, tt := range []struct {
+		name      string
+		closeConn bool
+	}{
+		{"closed connection", true},
+		{"stalled connection", false},
+	} {
 		location := p.Start()
 		conn, err := net.Dial("tcp", p.Server.Listener.Addr().String())
 		if err != nil {
@@ -160,7 +166,7 @@ func TestUploadResumesOnNewConnection(t *testing.T) {
 		if _, err := conn.Write(data[:600]); err != nil {
 			t.Fatal(err)
 		}
-		if end == "cut" {
+		if tt.closeConn {
 			_ = conn.Close()
 		}
 
@@ -172,11 +178,11 @@ func TestUploadResumesOnNewConnection(t *testing.T) {
 			if a := p.Do("GET", location, nil); a.Status == http.StatusNoContent {
 				received = a.Header.Get("Range")
 			} else if a.Status != http.StatusServiceUnavailable {
-				t.Fatalf("%s: GET upload = %d; want 204 or a temporary 503", end, a.Status)
+				t.Fatalf("%s: GET upload = %d; want 204 or a temporary 503", tt.name, a.Status)
 			}
 		}
 		if received != "0-599" {
-			t.Fatalf("%s: upload Range = %s; want 0-599", end, received)
+			t.Fatalf("%s: upload Range = %s; want 0-599", tt.name, received)
 		}
 
 		p.Want(202, "PATCH", location, bytes.NewReader(data[600:]), "Content-Range", "600-999")

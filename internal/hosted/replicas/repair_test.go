@@ -19,33 +19,37 @@ import (
 // The servers are replaced one at a time by servers with empty disks. Each replacement begins as soon as the previous
 // new server is ready, and no blob may be lost (P5, P13).
 func TestRepairDuringRollingReplacement(t *testing.T) {
-	stops := map[string]func(*node){
-		"kill":    func(n *node) { n.kill() }, // gossip never reports the failure
-		"hang":    func(n *node) { n.hangs.Store(true); n.stopped.Store(true) },
-		"SIGTERM": func(n *node) { n.kill(); n.announce(member.Gone) },
-		"drain": func(n *node) {
+	modes := []struct {
+		name      string
+		alwaysRun bool // run the five-server case even if long tests are disabled
+		stop      func(*node)
+	}{
+		{"kill", true, func(n *node) { n.kill() }}, // gossip never reports the failure
+		{"hang", false, func(n *node) { n.hangs.Store(true); n.stopped.Store(true) }},
+		{"SIGTERM", false, func(n *node) { n.kill(); n.announce(member.Gone) }},
+		{"drain", false, func(n *node) {
 			n.announce(member.Draining)
 			if err := n.HandOver(n.f.t.Context()); err != nil {
 				n.f.t.Errorf("HandOver of %s = %v; want nil", n.id, err)
 			}
 			n.kill()
 			n.announce(member.Left)
-		},
+		}},
 	}
 
-	for name, stop := range stops {
+	for _, mode := range modes {
 		for _, c := range []struct {
 			servers    int
 			startFirst bool
 		}{{3, false}, {3, true}, {5, false}} {
 			// The five-server cases are the slowest, so by default they run only with the most disruptive failure.
-			if c.servers == 5 && name != "kill" && !testsize.Long() {
+			if c.servers == 5 && !mode.alwaysRun && !testsize.Long() {
 				continue
 			}
 
-			t.Run(fmt.Sprintf("%s/%+v", name, c), func(t *testing.T) {
+			t.Run(fmt.Sprintf("%s/%+v", mode.name, c), func(t *testing.T) {
 				withFarm(t, c.servers, nil, func(_ *testing.T, f *farm) {
-					replaceAll(f, c.servers, c.startFirst, stop)
+					replaceAll(f, c.servers, c.startFirst, mode.stop)
 				})
 			})
 		}
