@@ -99,6 +99,9 @@ func TestTagTTLCappedAtOneHour(t *testing.T) {
 	if m.isFresh(manifestKey(testRepo, latest, nil), entryOf("1", time.Hour)) {
 		t.Error("isFresh(1-hour-old entry) = true with tag_ttl 24h; want false")
 	}
+	if !m.isFresh(manifestKey(testRepo, latest, nil), entryOf("1", 30*time.Minute)) {
+		t.Error("isFresh(30-minute-old entry) = false with tag_ttl 24h; want true")
+	}
 }
 
 // Requests with different tokens are not coalesced, so their responses can arrive out of order. An older response must

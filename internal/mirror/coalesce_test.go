@@ -86,7 +86,11 @@ func TestSharedRequestsFinishBeforeStopReturns(t *testing.T) {
 			t.Fatalf("%d requests are running; want 2", running.Load())
 		}
 
+		start := time.Now()
 		s.stop()
+		if took := time.Since(start); took != time.Second {
+			t.Errorf("stop() took %v; want 1s, the time that a cancelled request takes to return", took)
+		}
 		if running.Load() != 0 {
 			t.Errorf("%d requests are running after stop; want none", running.Load())
 		}

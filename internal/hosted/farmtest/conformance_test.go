@@ -437,7 +437,11 @@ func checkReferrers(c conformance) {
 	c.wantReferrers(subject.Digest, "")
 	for _, m := range []testfarm.Document{sbom, signature, plain, index, early} {
 		r := c.Put(m, "")
-		if want := subject.Digest.String(); m.Digest != early.Digest && r.Header.Get("OCI-Subject") != want {
+		want := subject.Digest.String()
+		if m.Digest == early.Digest {
+			want = missing.Digest.String()
+		}
+		if r.Header.Get("OCI-Subject") != want {
 			c.T.Errorf("PUT manifest with subject: OCI-Subject = %q; want %s", r.Header.Get("OCI-Subject"), want)
 		}
 	}

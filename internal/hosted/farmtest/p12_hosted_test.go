@@ -131,8 +131,8 @@ func attackCatalog(t *testing.T, target *attacker.Target, catalogID string) {
 		Catalog: catalogID,
 		Query:   &catalogpb.Query{Kind: catalogpb.Query_KIND_SETTING, Name: access.UserKeys + "alice"},
 	})
-	if err == nil {
-		t.Errorf("Query(password hash) = %v; want an error", reply)
+	if grpcstatus.Code(err) != codes.PermissionDenied {
+		t.Errorf("Query(password hash) = %v, %v; want PermissionDenied", reply, err)
 	}
 }
 

@@ -66,10 +66,11 @@ func TestCollectAfterRestartOrCatalogChange(t *testing.T) {
 		}
 
 		time.Sleep(2 * time.Hour)
-		f.withLock(func() { f.ownerErr = errors.New("another catalog") })
-		if _, err := f.collect(false); err == nil || f.holders(d) != 1 {
-			t.Errorf("Collect() with a different catalog = %v, leaving %d replicas; want an error, leaving 1",
-				err, f.holders(d))
+		errOwner := errors.New("another catalog")
+		f.withLock(func() { f.ownerErr = errOwner })
+		if _, err := f.collect(false); !errors.Is(err, errOwner) || f.holders(d) != 1 {
+			t.Errorf("Collect() with a different catalog = %v, leaving %d replicas; want %q, leaving 1",
+				err, f.holders(d), errOwner)
 		}
 	})
 }

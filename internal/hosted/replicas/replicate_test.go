@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"errors"
 	"fmt"
+	"strings"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -169,6 +170,9 @@ func TestForwardCleansUpCancelledUpload(t *testing.T) {
 		n.Forward(t.Context(), u.ID())
 		_, err = u.Append(t.Context(), bytes.NewReader(make([]byte, partBytes)))
 		synctest.Wait()
+		if sent := f.sent.Load(); sent < partBytes {
+			t.Errorf("before Cancel: %d bytes sent; want at least %d", sent, partBytes)
+		}
 
 		if err := errors.Join(err, u.Cancel()); err != nil {
 			t.Fatal(err)
@@ -200,8 +204,8 @@ func TestStoreRejectsCorruptReplica(t *testing.T) {
 			head.Digest = other.String()
 			return n.peers.store(t.Context(), to, head, corruptSource{from, other})
 		})
-		if err == nil || f.holders(other) != 0 {
-			t.Errorf("store(corrupt data) = %v, creating %d replicas; want an error and 0 replicas",
+		if err == nil || !strings.Contains(err.Error(), "does not match") || f.holders(other) != 0 {
+			t.Errorf("store(corrupt data) = %v, creating %d replicas; want a digest mismatch and 0 replicas",
 				err, f.holders(other))
 		}
 	})
