@@ -47,6 +47,18 @@ func TestSystemAgentCostBoundedAsFarmGrows(t *testing.T) {
 			metrics, err := agent.Metrics(ctx)
 			must(t, err)
 
+			// A missing metric would read as zero and satisfy every limit.
+			for _, name := range []string{
+				"go_goroutines",
+				"p2pd_trust_connections",
+				`p2pd_trust_started_handshakes_total{direction="in"}`,
+				`p2pd_trust_started_handshakes_total{direction="out"}`,
+			} {
+				if _, ok := metrics[name]; !ok {
+					t.Errorf("agent does not export metric %s", name)
+				}
+			}
+
 			atMost(t, "TLS handshakes during agent startup", startup, 16)
 			atMost(t, "TLS handshakes while 4 members join", handshakes(t, agent)-startup, 4)
 			atMost(t, "open peer connections", metrics["p2pd_trust_connections"], 16)

@@ -136,8 +136,9 @@ func TestConnSurvivesShortPartition(t *testing.T) {
 		time.AfterFunc(time.Minute, p.Heal)
 
 		_, _ = client.Write([]byte("x"))
-		if _, err := server.Read(make([]byte, 1)); err != nil {
-			t.Errorf("Read() across a one-minute partition = %v; want nil", err)
+		buf := make([]byte, 1)
+		if n, err := server.Read(buf); err != nil || string(buf[:n]) != "x" {
+			t.Errorf(`Read() across a one-minute partition = %q, %v; want "x", nil`, buf[:n], err)
 		}
 		wantElapsed(t, start, time.Minute)
 	})
