@@ -157,19 +157,19 @@ func TestTLSRejectionsAreCountedAndLoggedOnce(t *testing.T) {
 		}
 
 		n := int64(len(invalidInputs))
-		for name, m := range map[string]*certs.Identity{
-			"of another farm":    newIdentity(t, other, "server"),
-			"without a protocol": newIdentity(t, a, "client"),
+		for name, tt := range map[string]struct {
+			identity *certs.Identity
+			protocol string
+		}{
+			"certificate from another farm": {newIdentity(t, other, "server"), ProtocolGRPC},
+			"protocol without a handler":    {newIdentity(t, a, "client"), ProtocolStream},
 		} {
 			raw, err := l.Dial()
 			if err != nil {
 				t.Fatal(err)
 			}
-			protocol := ProtocolGRPC
-			if name == "without a protocol" {
-				protocol = ProtocolStream // the server has no stream handler
-			}
-			if c, _, err := m.Client(t.Context(), raw, "", protocol); err == nil {
+
+			if c, _, err := tt.identity.Client(t.Context(), raw, "", tt.protocol); err == nil {
 				_, err = c.Read(make([]byte, 1))
 				if err == nil {
 					t.Errorf("%s: connection was accepted; want it rejected", name)
