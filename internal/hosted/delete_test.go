@@ -52,4 +52,7 @@ func TestCollectAbortsIfCatalogIsReplaced(t *testing.T) {
 	if c, err := r.Collect(t.Context(), false); err == nil || len(c.Servers) > 0 {
 		t.Errorf("Collect() = %+v, %v; want an error and no collection on any server", c, err)
 	}
+	if f.onCall != nil {
+		t.Error("Collect returned before the catalog was restored; want the restore to happen during the run")
+	}
 }

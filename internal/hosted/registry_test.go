@@ -258,6 +258,9 @@ func TestPushRetriesAfterLostCatalogReply(t *testing.T) {
 		if err := r.PutManifest(t.Context(), app, m); err != nil {
 			t.Fatalf("PutManifest after a lost reply (write applied: %v) = %v; want nil", applied, err)
 		}
+		if f.dropReply != nil {
+			t.Fatal("PutManifest did not call Apply; want one call whose reply is dropped")
+		}
 		if d, _, err := r.ResolveTag(t.Context(), app, "1"); d != m.Digest {
 			t.Errorf("ResolveTag = %s, %v; want %s", d, err, m.Digest)
 		}

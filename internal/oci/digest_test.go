@@ -56,7 +56,11 @@ func TestParseDigestRejectsInvalidInput(t *testing.T) {
 func TestParseDigestTruncatesInputInError(t *testing.T) {
 	long := strings.Repeat("x", 1<<20)
 	for _, text := range []string{long, long + ":" + long, "sha256:" + long} {
-		if _, err := oci.ParseDigest(text); err == nil || len(err.Error()) > 300 {
+		_, err := oci.ParseDigest(text)
+		if err == nil {
+			t.Fatalf("ParseDigest(%d bytes) succeeded; want an error", len(text))
+		}
+		if len(err.Error()) > 300 {
 			t.Errorf("ParseDigest(%d bytes) returned a %d-byte error; want at most 300", len(text), len(err.Error()))
 		}
 	}

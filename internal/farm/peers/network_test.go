@@ -14,6 +14,8 @@ import (
 	"time"
 
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
 	"google.golang.org/grpc/test/bufconn"
 
 	"github.com/pullonce/pullonce/internal/farm/member"
@@ -170,8 +172,9 @@ func TestStreamLimitAppliesPerPeer(t *testing.T) {
 
 	short, stop := context.WithTimeout(ctx, 100*time.Millisecond)
 	defer stop()
-	if _, err := peerspb.NewPeersClient(c).Ping(short, &peerspb.PingRequest{}); err == nil {
-		t.Errorf("Ping succeeded with %d streams open; want an error", maxStreams)
+	_, err = peerspb.NewPeersClient(c).Ping(short, &peerspb.PingRequest{})
+	if status.Code(err) != codes.DeadlineExceeded {
+		t.Errorf("Ping with %d streams open = %v; want DeadlineExceeded", maxStreams, err)
 	}
 
 	ping(t, tlsNetwork(t, a, "other", nil), l.Addr().String())

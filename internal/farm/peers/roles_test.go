@@ -2,6 +2,7 @@ package peers
 
 import (
 	"context"
+	"errors"
 	"io"
 	"net"
 	"slices"
@@ -105,8 +106,9 @@ func TestRolesDenyRaftStreamsToAgents(t *testing.T) {
 	})
 	serve(t, newIdentity(t, a, "agent-2"), agent, io.Discard, Options{Streams: func(c net.Conn) { _ = c.Close() }})
 
-	if _, err := tlsNetwork(t, a, "server-1", nil).DialStream(t.Context(), agent.Addr().String()); err == nil {
-		t.Error("DialStream from a server to an agent = nil; want an error")
+	_, err := tlsNetwork(t, a, "server-1", nil).DialStream(t.Context(), agent.Addr().String())
+	if !errors.Is(err, errStreamWithAgent) {
+		t.Errorf("DialStream from a server to an agent = %v; want %v", err, errStreamWithAgent)
 	}
 
 	c, err := tlsNetwork(t, a, "agent-1", nil).DialStream(t.Context(), server.Addr().String())

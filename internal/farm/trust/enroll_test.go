@@ -123,8 +123,8 @@ func TestHandshakeRejectsUnexpectedMember(t *testing.T) {
 	agent := newHost(t, newAgentToken(secret), address)
 
 	agent.others = []member.Member{{ID: "former", PeerAddr: peerAddress}}
-	if connect(t, agent, server).err == nil {
-		t.Error("handshake with an unexpected member at the address succeeded; want an error")
+	if err := connect(t, agent, server).err; !strings.Contains(fmt.Sprint(err), "but expected former") {
+		t.Errorf("handshake with an unexpected member = %v; want an error that identifies the expected member", err)
 	}
 
 	agent.others = append(agent.others, member.Member{ID: server.ID(), PeerAddr: peerAddress})

@@ -25,7 +25,7 @@ func TestServersDeriveSameKeysFromToken(t *testing.T) {
 	}
 
 	l := connect(t, a, b)
-	if l.err != nil || l.caller.ID != a.ID() || !l.caller.Server || l.callee.ID != b.ID() {
+	if l.err != nil || l.caller.ID != a.ID() || !l.caller.Server || l.callee.ID != b.ID() || !l.callee.Server {
 		t.Errorf("handshake = %+v; want each server to identify the other", l)
 	}
 

@@ -162,8 +162,8 @@ func TestConvertRejectsTooManyEntries(t *testing.T) {
 	}
 
 	_, _, err := convert(t.Context(), &repeatReader{data: header.Bytes()}, 100<<20)
-	if err == nil || !strings.Contains(err.Error(), "entries") {
-		t.Errorf("Convert() = %v; want an error about too many entries", err)
+	if !errors.Is(err, unpack.ErrRejected) || !strings.Contains(err.Error(), "entries") {
+		t.Errorf("Convert() = %v; want ErrRejected for too many entries", err)
 	}
 }
 
@@ -195,8 +195,8 @@ func sparseArchive(t *testing.T, size int64) []byte {
 func TestConvertCountsSparseHolesTowardLimit(t *testing.T) {
 	archive := sparseArchive(t, 1<<30)
 	_, _, err := convert(t.Context(), bytes.NewReader(archive), len(archive))
-	if err == nil || !strings.Contains(err.Error(), "compressed size") {
-		t.Errorf("Convert() = %v; want an error about the compression ratio limit", err)
+	if !errors.Is(err, unpack.ErrRejected) || !strings.Contains(err.Error(), "compressed size") {
+		t.Errorf("Convert() = %v; want ErrRejected for exceeding the compression ratio limit", err)
 	}
 }
 

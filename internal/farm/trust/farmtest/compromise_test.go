@@ -54,8 +54,8 @@ func TestCompromisedAgentCannotActAsServer(t *testing.T) {
 			forged := &trustpb.Revocations{
 				Entries: []*trustpb.Revocation{{Node: agent.ID(), Signature: []byte("signed")}},
 			}
-			if _, err := target.Trust.Sync(t.Context(), forged); err == nil {
-				t.Errorf("Sync(forged revocation) with %s succeeded; want an error", name)
+			if _, err := target.Trust.Sync(t.Context(), forged); grpcstatus.Code(err) != codes.InvalidArgument {
+				t.Errorf("Sync(forged revocation) with %s = %v; want InvalidArgument", name, err)
 			}
 
 			impostor, err := intruder.ImpersonateServer()
