@@ -11,14 +11,20 @@ import (
 
 // If the only node that stores an image is unreachable, inspect reports a timeout instead of "not found".
 func TestInspectReportsUnreachableNode(t *testing.T) {
-	for _, by := range []string{"tag", "digest"} {
-		t.Run(by, func(t *testing.T) {
+	for _, c := range []struct {
+		name     string
+		byDigest bool
+	}{
+		{"by tag", false},
+		{"by digest", true},
+	} {
+		t.Run(c.name, func(t *testing.T) {
 			testfarm.Test(t, func(t *testing.T) {
 				f := testfarm.Start(t, testfarm.Options{Servers: 3})
 				image := testfarm.PutImage(t, f, 3910, testfarm.Web, "stable", 2048)
 				holder := f.Nodes[0]
 				q := imageapi.Request{Images: []string{testfarm.WebStable}}
-				if by == "digest" {
+				if c.byDigest {
 					q.Images[0] = testfarm.Web + "@" + image.Digest.String()
 				}
 
