@@ -33,6 +33,9 @@ func TestDamagedFileCausesNoDataLoss(t *testing.T) {
 			n.Stop()
 			kinds[role] = slices.Sorted(maps.Keys(filesByKind(t, n)))
 		}
+		if got := kinds["founder"]; !slices.Contains(got, "catalog/catalog.json") {
+			t.Errorf("file kinds on the server = %q; want them to include catalog/catalog.json", got)
+		}
 	})
 
 	for role := range kinds {
@@ -84,7 +87,11 @@ func TestUnreadableBlobIsFetchedAgain(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := startPopulatedFarm(t)
 		denyAll := func(n *testfarm.Node) {
-			for _, file := range filesByKind(t, n)["blobs/sha256/N/N"] {
+			files := filesByKind(t, n)["blobs/sha256/N/N"]
+			if len(files) == 0 {
+				t.Fatalf("%s has no blob files; want at least one to make unreadable", n.Name())
+			}
+			for _, file := range files {
 				testfarm.NoError(t, os.Chmod(file, 0))
 			}
 		}

@@ -84,7 +84,11 @@ func TestPinUpdatesEngineTags(t *testing.T) {
 			return r.Ready() == 1 && strings.Contains(fmt.Sprint(r.Hosts), "not enough space")
 		})
 
-		for _, e := range testfarm.Operate(t, f, imageapi.Inspect, testfarm.WebStable, imageapi.Request{}).Engines {
+		engines := testfarm.Operate(t, f, imageapi.Inspect, testfarm.WebStable, imageapi.Request{}).Engines
+		if len(engines) != 2 {
+			t.Errorf("inspect returned %d engines; want 2", len(engines))
+		}
+		for _, e := range engines {
 			if e.Tags[tag] != old.Digest || e.Running[old] != 1 {
 				t.Errorf("engine before moving the pin = %+v; want the old digest to be tagged and running", e)
 			}
@@ -262,13 +266,15 @@ func TestPinHistoryAndShortDigests(t *testing.T) {
 			}
 		}
 
-		for _, name := range []string{
-			testfarm.WebStable + "@00000000", "team/other:stable@" + pinned[5].Hex()[:8], testfarm.WebStable + "@abc",
+		for name, want := range map[string]string{
+			testfarm.WebStable + "@00000000":           "not found",
+			"team/other:stable@" + pinned[5].Hex()[:8]: "not found",
+			testfarm.WebStable + "@abc":                "six hex digits",
 		} {
 			_, err := f.Nodes[0].Admin().RunImageCommand(t.Context(), imageapi.SetPin,
 				imageapi.Request{Images: []string{name}})
-			if err == nil {
-				t.Errorf("pin %s = nil; want an error", name)
+			if !strings.Contains(fmt.Sprint(err), want) {
+				t.Errorf("pin %s = %v; want an error containing %q", name, err, want)
 			}
 		}
 	})

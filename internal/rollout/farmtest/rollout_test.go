@@ -473,6 +473,14 @@ func TestAgentCannotCallServerOnlyRPCs(t *testing.T) {
 			t.Errorf("pin on an agent = %v; want an error that suggests running it on a server", err)
 		}
 
+		for _, call := range []string{
+			rolloutpb.Rollout_Change_FullMethodName, rolloutpb.Rollout_RemoveCached_FullMethodName,
+		} {
+			if rule, _ := peers.RuleOf(call); !rule.FromServer {
+				t.Errorf("RuleOf(%s) = %+v; want a server-only rule", call, rule)
+			}
+		}
+
 		for _, call := range peers.Calls() {
 			if !strings.Contains(call, ".Rollout/") {
 				continue
