@@ -117,19 +117,19 @@ func (w *world) containerd(t *testing.T, h *netfarm.Host) []client {
 
 	var clients []client
 	for _, way := range []struct {
-		name  string
-		hosts map[string]string
+		name      string
+		namespace string
+		hosts     map[string]string
 	}{
-		{"containerd by ns", map[string]string{"docker.io": hubToml, "quay.io": quayToml}},
-		{"containerd by default", map[string]string{"_default": anyToml}},
+		{"containerd per-registry", "containerd-by-ns", map[string]string{"docker.io": hubToml, "quay.io": quayToml}},
+		{"containerd default mirror", "containerd-by-default", map[string]string{"_default": anyToml}},
 	} {
-		namespace := strings.ReplaceAll(way.name, " ", "-")
 		clients = append(clients,
 			client{name: way.name, zstd: true, pull: func(ctx context.Context, image string) (string, error) {
-				if err := daemon.Pull(ctx, namespace, way.hosts, image); err != nil {
+				if err := daemon.Pull(ctx, way.namespace, way.hosts, image); err != nil {
 					return "", err
 				}
-				return daemon.Digest(ctx, namespace, image)
+				return daemon.Digest(ctx, way.namespace, image)
 			}})
 	}
 	return clients

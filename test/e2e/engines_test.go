@@ -113,11 +113,23 @@ func TestNewerEnginesShareOneUpstreamDownload(t *testing.T) {
 		checkDownloadedOnce(t, w.hub, map[string]*images.Image{repo + ":1": image})
 	}
 
-	for repo, spec := range map[string]images.Spec{
-		"schema2": {Docker: true, Compression: images.Gzip, Layers: images.RandomLayers(81, 5*mib, 2048)},
-		"zstd":    {Compression: images.Zstd, Layers: images.RandomLayers(82, 3*mib, 4096)},
+	for _, c := range []struct {
+		name string
+		repo string
+		spec images.Spec
+	}{
+		{
+			name: "Docker schema 2 image",
+			repo: "team/schema2",
+			spec: images.Spec{Docker: true, Compression: images.Gzip, Layers: images.RandomLayers(81, 5*mib, 2048)},
+		},
+		{
+			name: "zstd layers",
+			repo: "team/zstd",
+			spec: images.Spec{Compression: images.Zstd, Layers: images.RandomLayers(82, 3*mib, 4096)},
+		},
 	} {
-		t.Run(repo, func(t *testing.T) { pullOnce(t, "team/"+repo, w.image(t, w.hub, "team/"+repo, "1", spec)) })
+		t.Run(c.name, func(t *testing.T) { pullOnce(t, c.repo, w.image(t, w.hub, c.repo, "1", c.spec)) })
 	}
 
 	t.Run("truncated layer download", func(t *testing.T) {
