@@ -363,6 +363,9 @@ func (f *engineFarm) checkNoLeaks(h *engineHost) {
 	f.must(err)
 
 	logs, _ := filepath.Glob(filepath.Join(h.Dir(), "*.log"))
+	if len(logs) == 0 {
+		f.t.Errorf("found no log files in %s; want at least 1", h.Dir())
+	}
 	for _, log := range logs {
 		text, _ := os.ReadFile(log)
 		for _, order := range orders.Images {

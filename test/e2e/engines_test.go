@@ -143,7 +143,11 @@ func TestNewerEnginesShareOneUpstreamDownload(t *testing.T) {
 			At:     mib + 1,
 			Count:  1,
 		})
+
 		pullOnce(t, "team/cut", image)
+		if w.hub.Stats().Faulted == 0 {
+			t.Error("upstream truncated 0 responses; want 1")
+		}
 	})
 
 	t.Run("multi-platform image", func(t *testing.T) { w.pullIndex(t, clients) })

@@ -172,6 +172,9 @@ func TestPodmanPullWaitsForSlowFirstByte(t *testing.T) {
 	}
 
 	w.within(t, pullTime, "podman pull", func(ctx context.Context) error { return podman.Pull(ctx, appImage) })
+	if w.hub.Stats().Faulted == 0 {
+		t.Error("upstream delayed 0 requests; want at least 1")
+	}
 	if got := w.hub.Stats().Blobs[layer.Digest.String()]; got.Gets > 2 || got.Bytes != layer.Size {
 		// The node retries an unanswered request on a new connection, in case a NAT gateway dropped the old connection.
 		t.Errorf("upstream stats for the layer = %+v; want %d bytes in at most 2 requests", got, layer.Size)

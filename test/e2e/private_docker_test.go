@@ -197,6 +197,9 @@ func TestDocker29ErrorsMatchDirectPull(t *testing.T) {
 		f.resetTraffic()
 		got, want := daemonError(c.dockers[0].Pull(f.ctx, c.image)), daemonError(c.dockers[1].Pull(f.ctx, c.image))
 		t.Logf("%s: Docker reported: %s", c.name, got)
+		if want == daemonError(nil) {
+			t.Errorf("%s: docker pull without a mirror succeeded; want an error", c.name)
+		}
 		if len(f.recorders[0].take()) == 0 {
 			t.Errorf("%s: node received no requests from Docker; want at least 1", c.name)
 		}
