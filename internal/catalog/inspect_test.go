@@ -59,8 +59,8 @@ func TestDecodeEntryFromOtherReleases(t *testing.T) {
 
 func TestClassifySystemErrorsAreNotDamage(t *testing.T) {
 	for _, errno := range []error{syscall.EACCES, syscall.EMFILE, syscall.ENOMEM, syscall.EROFS, syscall.EIO} {
-		if err := classify(logFile, &fs.PathError{Err: errno}); err == nil || errors.Is(err, errDamaged) {
-			t.Errorf("classify(%v) = %v; want an error other than errDamaged", errno, err)
+		if err := classify(logFile, &fs.PathError{Err: errno}); !errors.Is(err, errno) || errors.Is(err, errDamaged) {
+			t.Errorf("classify(%v) = %v; want it to wrap the original error but not errDamaged", errno, err)
 		}
 	}
 }

@@ -251,14 +251,17 @@ func TestLogStoreSurvivesFullDisk(t *testing.T) {
 
 	s.db.MaxSize = 1 // prevent the database file from growing
 	failed := false
-	for i := uint64(5); i < 2000 && !failed; i++ {
+	last := uint64(4) // the last index that was stored successfully
+	for i := last + 1; i < 2000 && !failed; i++ {
 		failed = s.StoreLogs([]*raft.Log{{Index: i, Data: make([]byte, 100_000)}}) != nil
+		if !failed {
+			last = i
+		}
 	}
 	if !failed {
 		t.Fatal("all StoreLogs calls succeeded despite the size limit; want an error")
 	}
 
-	last, _ := s.LastIndex()
 	s = reopenLog(t, s)
 	if got, _ := s.LastIndex(); got != last {
 		t.Errorf("LastIndex() after reopening a full store = %d; want %d", got, last)

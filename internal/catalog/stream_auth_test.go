@@ -3,6 +3,7 @@ package catalog
 import (
 	"context"
 	"net"
+	"strings"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -83,6 +84,8 @@ func TestStreamDialRejectsWrongPeer(t *testing.T) {
 		if c, err := l.Dial(replicaAddress("rb", "b"), time.Second); err == nil {
 			_ = c.Close()
 			t.Error("Dial() to node b succeeded although the peer is mallory; want an error")
+		} else if want := "used by a different node"; !strings.Contains(err.Error(), want) {
+			t.Errorf("Dial() = %v; want an error containing %q", err, want)
 		}
 		if _, err := there.Read(make([]byte, 1)); err == nil {
 			t.Error("the wrong peer received data; want the connection closed before the handshake")

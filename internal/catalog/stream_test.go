@@ -2,7 +2,9 @@ package catalog
 
 import (
 	"bytes"
+	"errors"
 	"net"
+	"os"
 	"strings"
 	"testing"
 	"testing/synctest"
@@ -70,8 +72,8 @@ func TestStreamTimesOutWithoutPreface(t *testing.T) {
 
 		start := time.Now()
 		err := receive(t.Context(), there, time.Second, func() *streamLayer { return nil })
-		if took := time.Since(start); err == nil || took != time.Second {
-			t.Errorf("receive = %v after %v; want an error after 1s", err, took)
+		if took := time.Since(start); !errors.Is(err, os.ErrDeadlineExceeded) || took != time.Second {
+			t.Errorf("receive = %v after %v; want a timeout after 1s", err, took)
 		}
 	})
 }

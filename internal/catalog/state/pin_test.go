@@ -35,4 +35,7 @@ func TestPinExpiresByCommandTimestamp(t *testing.T) {
 	}
 
 	s.must(Unpin{"nginx:2"})
+	if _, ok := s.View().Pin("nginx:2"); ok {
+		t.Error("pin still exists after Unpin; want it removed")
+	}
 }

@@ -126,8 +126,9 @@ func TestPutManifestRequiresChildManifests(t *testing.T) {
 	s := newScript(t)
 	index := image("app", "index", blob("child"))
 	s.must(image("elsewhere", "child"))
-	if r := s.do(index); r.Err == nil {
-		t.Error("PutManifest accepted an index whose child is in another repository; want an error")
+	r := s.do(index)
+	if missing, ok := errors.AsType[*MissingError](r.Err); !ok || !slices.Equal(missing.Blobs, index.Blobs) {
+		t.Errorf("PutManifest(index with a child in another repository) = %v; want a MissingError", r.Err)
 	}
 
 	s.must(image("app", "child"))

@@ -33,7 +33,7 @@ func TestViewIsImmutable(t *testing.T) {
 func dump(s *state) string {
 	var b strings.Builder
 	line := func(kind string, item any) { fmt.Fprintf(&b, "%s %+v\n", kind, item) }
-	fmt.Fprintf(&b, "index %d clock %d\n", s.index, s.clock)
+	fmt.Fprintf(&b, "index %d clock %d written %t\n", s.index, s.clock, s.written)
 
 	for x := range s.repoLinks.all() {
 		line("link", x)
