@@ -509,8 +509,12 @@ func TestAuthDetectsLocalCallers(t *testing.T) {
 			"http://localhost/v2/library/app/manifests/1", nil)
 		r.RemoteAddr = c.remote
 
+		registry.requests = nil
 		handler.ServeHTTP(httptest.NewRecorder(), r)
-		if got := registry.requests[len(registry.requests)-1].Caller.Local; got != c.want {
+		if n := len(registry.requests); n != 1 {
+			t.Fatalf("request from %s to %v: Allow was called %d times; want 1", c.remote, c.local, n)
+		}
+		if got := registry.requests[0].Caller.Local; got != c.want {
 			t.Errorf("request from %s to %v: Caller.Local = %v; want %v", c.remote, c.local, got, c.want)
 		}
 	}

@@ -321,8 +321,8 @@ func TestClientTimeoutDuringRequestHeaders(t *testing.T) {
 		}
 
 		_, err := io.ReadAll(conn)
-		if took := time.Since(start); err != nil || took > 11*time.Second {
-			t.Errorf("connection with incomplete headers closed after %v with error %v; want EOF within 11s", took, err)
+		if took := time.Since(start); err != nil || took < 10*time.Second || took > 11*time.Second {
+			t.Errorf("connection with incomplete headers closed after %v with error %v; want EOF after 10s", took, err)
 		}
 	})
 }

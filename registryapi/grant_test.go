@@ -54,6 +54,7 @@ func TestEngineGrantAllowsOnlyLocalReads(t *testing.T) {
 		{"containerd with password", plainHost, "HEAD", granted + "?ns=" + grantHost, password(secret), true, false},
 		{"no grant", plainHost, "GET", granted, nil, false, false},
 		{"wrong secret in User-Agent", plainHost, "GET", granted, docker("guess"), false, false},
+		{"wrong password", grantHost, "GET", granted, password("guess"), false, false},
 		{"empty password", grantHost, "GET", granted, password(""), false, false},
 		{
 			"another repository", grantHost, "GET", base + "other/manifests/" + other.String(), password(secret), false,

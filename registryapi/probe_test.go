@@ -48,7 +48,10 @@ func TestProbeIsRecordedWithoutSideEffects(t *testing.T) {
 			expect(statusURL+"other.test", http.StatusNoContent)
 		})
 
-		families, _ := metrics.Gather()
+		families, err := metrics.Gather()
+		if err != nil || len(families) == 0 {
+			t.Fatalf("Gather() = %d metric families, %v; want at least one", len(families), err)
+		}
 		for _, family := range families {
 			for _, m := range family.GetMetric() {
 				if m.GetCounter().GetValue() != 0 {

@@ -145,8 +145,12 @@ func TestTLSAppliesOnlyToRemoteConnections(t *testing.T) {
 		}
 	}
 
-	_, err = tls.Dial("tcp", addresses[true],
-		&tls.Config{RootCAs: pool, ServerName: "registry.example", MaxVersion: tls.VersionTLS11})
+	_, err = tls.Dial("tcp", addresses[true], &tls.Config{
+		RootCAs:    pool,
+		ServerName: "registry.example",
+		MinVersion: tls.VersionTLS11, // without this, the client fails before it starts the handshake
+		MaxVersion: tls.VersionTLS11,
+	})
 	if err == nil {
 		t.Error("TLS 1.1 handshake succeeded; want an error")
 	}
@@ -177,7 +181,8 @@ func TestTLSHandshakeTimesOut(t *testing.T) {
 
 			start := time.Now()
 			_, err := io.Copy(io.Discard, conn)
-			if took := time.Since(start); err != nil || took > cfg.ReadHeaderTimeout+time.Second {
+			took := time.Since(start)
+			if err != nil || took < cfg.ReadHeaderTimeout || took > cfg.ReadHeaderTimeout+time.Second {
 				t.Errorf("client that sent %q was disconnected after %v with error %v; want EOF after %v",
 					sent, took, err, cfg.ReadHeaderTimeout)
 			}
@@ -240,7 +245,7 @@ func TestTLSCertificateReloadsOnChange(t *testing.T) {
 	})
 
 	_, err := registryapi.OpenCertificate(filepath.Join(dir, "none"), keyFile, registrytest.DiscardLogger())
-	if err == nil {
-		t.Error("OpenCertificate() with a missing file succeeded; want an error")
+	if !errors.Is(err, os.ErrNotExist) {
+		t.Errorf("OpenCertificate() with a missing file = %v; want os.ErrNotExist", err)
 	}
 }

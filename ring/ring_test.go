@@ -156,6 +156,9 @@ func TestMemberLossRedistributesBlobsEvenly(t *testing.T) {
 		}
 	}
 
+	if len(taken) != 4 {
+		t.Fatalf("blobs taken over per member = %v; want 4 members", taken)
+	}
 	for _, id := range v.Owners("node-0000") {
 		if share := percent(taken[id], total); share < 20 || share > 30 {
 			t.Errorf("%s took over %.0f%% of the lost member's blobs; want 20%% to 30%%", id, share)
@@ -271,8 +274,8 @@ func TestEmptyRingHasNoOwner(t *testing.T) {
 		}
 	}
 
-	if v := b.Update(newMembers(3)); v.Len() == 0 {
-		t.Errorf("Len() = 0 after adding three members; want 3")
+	if v := b.Update(newMembers(3)); v.Len() != 3 {
+		t.Errorf("Len() = %d after adding three members; want 3", v.Len())
 	}
 
 	if v := b.Update(nil); v.Len() != 0 || v.Owner(digest(0)) != "" {

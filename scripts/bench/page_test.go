@@ -101,7 +101,7 @@ func TestPublishKeepsNewestResultPerBenchmark(t *testing.T) {
 func TestPublishRejectsQuickResults(t *testing.T) {
 	r := newResult("rollout", "v1", 1, 3)
 	r.Quick = true
-	if err := publishResults(t, newDocs(t), r); err == nil {
-		t.Error("publish() accepted a result measured with -quick; want an error")
+	if err := publishResults(t, newDocs(t), r); err == nil || !strings.Contains(err.Error(), "-quick") {
+		t.Errorf("publish() = %v; want an error that mentions -quick", err)
 	}
 }

@@ -16,7 +16,7 @@ func TestDistributeFillsLayersToSize(t *testing.T) {
 		}
 		files = append(files, sourceFile{path, size})
 	}
-	files = append(files, sourceFile{filepath.Join(dir, "gone"), 40})
+	files = append(files, sourceFile{filepath.Join(dir, "gone"), 100}) // fits the first layer but is unreadable
 
 	got := distribute(files, []int64{100, 60, 10})
 	for i, want := range []content{
