@@ -25,9 +25,12 @@ func elapsed(f func()) time.Duration {
 }
 
 func TestTimeoutWaitingForResponseHeaders(t *testing.T) {
-	for name, serve := range map[string]func(*http.Request, net.Conn) bool{
-		"no response": func(_ *http.Request, conn net.Conn) bool { return hang(conn) },
-		"slow headers": func(_ *http.Request, conn net.Conn) bool {
+	for name, tc := range map[string]struct {
+		want  time.Duration
+		serve func(*http.Request, net.Conn) bool
+	}{
+		"no response": {time.Minute, func(_ *http.Request, conn net.Conn) bool { return hang(conn) }},
+		"slow headers": {time.Minute, func(_ *http.Request, conn net.Conn) bool {
 			for _, b := range []byte("HTTP/1.1 200 OK\r\nContent-Length: 1\r\nX-A: " + strings.Repeat("a", 1000)) {
 				if _, err := conn.Write([]byte{b}); err != nil {
 					return false
@@ -35,37 +38,32 @@ func TestTimeoutWaitingForResponseHeaders(t *testing.T) {
 				time.Sleep(time.Second)
 			}
 			return false
-		},
-		"hangs in the token": func(q *http.Request, conn net.Conn) bool {
+		}},
+		"unresponsive token service": {15 * time.Second, func(q *http.Request, conn net.Conn) bool {
 			if q.URL.Path == "/token" {
 				return hang(conn)
 			}
 			return reply(conn, 401, "WWW-Authenticate: Bearer realm=\"http://registry.test/token\"\r\n", "")
-		},
+		}},
 	} {
-		want := time.Minute
-		if name == "hangs in the token" {
-			want = 15 * time.Second
-		}
-
 		synctest.Test(t, func(t *testing.T) {
 			p := &pipeNetwork{serve: func(q *http.Request, conn net.Conn) bool {
 				if q.URL.Path == "/v2/" {
 					return reply(conn, 200, "", "")
 				}
-				return serve(q, conn)
+				return tc.serve(q, conn)
 			}}
 			c := p.client(t, nil)
 
 			var err error
 			took := elapsed(func() { _, _, err = c.Resolve(t.Context(), repo, "1", nil) })
-			if !errors.Is(err, oci.ErrUnavailable) || took != want {
-				t.Errorf("%s: Resolve() = %v after %v; want ErrUnavailable after %v", name, err, took, want)
+			if !errors.Is(err, oci.ErrUnavailable) || took != tc.want {
+				t.Errorf("%s: Resolve() = %v after %v; want ErrUnavailable after %v", name, err, took, tc.want)
 			}
 
 			took = elapsed(func() { _, err = fetch(t.Context(), c, digestOf(nil), 0, -1) })
-			if !errors.Is(err, oci.ErrUnavailable) || took != want {
-				t.Errorf("%s: fetch() = %v after %v; want ErrUnavailable after %v", name, err, took, want)
+			if !errors.Is(err, oci.ErrUnavailable) || took != tc.want {
+				t.Errorf("%s: fetch() = %v after %v; want ErrUnavailable after %v", name, err, took, tc.want)
 			}
 		})
 	}
