@@ -391,13 +391,13 @@ func TestTagsPagination(t *testing.T) {
 	c := client(t, h.URL(), nil)
 
 	raw, link, err := c.Tags(t.Context(), repo, 2, "")
-	if err != nil || link == "" || len(raw) == 0 {
-		t.Fatalf("Tags(2, \"\") = %q, %q, %v; want a page with a link", raw, link, err)
+	if err != nil || link == "" || !bytes.Contains(raw, []byte(`["a","b"]`)) {
+		t.Fatalf("Tags(2, \"\") = %q, %q, %v; want tags a and b with a link to the next page", raw, link, err)
 	}
 
 	raw, link, err = c.Tags(t.Context(), repo, 2, "b")
-	if err != nil || link != "" || len(raw) == 0 {
-		t.Errorf("Tags(2, b) = %q, %q, %v; want the last page", raw, link, err)
+	if err != nil || link != "" || !bytes.Contains(raw, []byte(`["c"]`)) {
+		t.Errorf("Tags(2, b) = %q, %q, %v; want tag c and no link", raw, link, err)
 	}
 }
 

@@ -431,13 +431,14 @@ func TestStreamValidatesRangeAndEncoding(t *testing.T) {
 	}
 
 	for _, bad := range [][2]int64{{-1, 1}, {0, 0}, {1 << 62, 1 << 62}} {
-		if _, err := c.Stream(t.Context(), repo, digestOf(nil), bad[0], bad[1]); err == nil {
-			t.Errorf("Stream(offset %d, length %d) succeeded; want an error", bad[0], bad[1])
+		_, err := c.Stream(t.Context(), repo, digestOf(nil), bad[0], bad[1])
+		if err == nil || !strings.Contains(err.Error(), "invalid range") {
+			t.Errorf("Stream(offset %d, length %d) = %v; want an invalid range error", bad[0], bad[1], err)
 		}
 	}
 
-	headers = http.Header{"Content-Encoding": {"gzip"}}
-	if _, err := fetch(t.Context(), c, digestOf(nil), 0, -1); !errors.Is(err, oci.ErrUnavailable) {
+	headers = http.Header{"Content-Encoding": {"gzip"}, "Content-Range": {"bytes 100-109/200"}}
+	if _, err := fetch(t.Context(), c, digestOf(nil), 100, 10); !errors.Is(err, oci.ErrUnavailable) {
 		t.Errorf("fetch() with a gzip-encoded response = %v; want ErrUnavailable", err)
 	}
 }
@@ -475,7 +476,8 @@ func TestValidateReportsAllErrors(t *testing.T) {
 	if err := os.WriteFile(cfg.CAFile, []byte("no certificate"), 0o600); err != nil {
 		t.Fatal(err)
 	}
-	if _, err := upstream.New(cfg, slog.New(slog.DiscardHandler)); err == nil {
-		t.Error("New() succeeded with a CA file that contains no certificate; want an error")
+	_, err = upstream.New(cfg, slog.New(slog.DiscardHandler))
+	if err == nil || !strings.Contains(err.Error(), "no PEM certificate") {
+		t.Errorf(`New() with an invalid CA file = %v; want a "no PEM certificate" error`, err)
 	}
 }
