@@ -89,7 +89,11 @@ func renderAllValues(t *testing.T, values string) []object {
 	t.Helper()
 	const withP2pengine = "p2pengine.enabled=true,containerd.socket=/run/c.sock," +
 		"extraInitContainers=null,extraContainers=null,"
-	return render(t, "release", chart, "-f", allValues, "--set", withP2pengine+values)
+	objects := render(t, "release", chart, "-f", allValues, "--set", withP2pengine+values)
+	if !slices.ContainsFunc(objects, func(o object) bool { return len(o.containers()) > 0 }) {
+		t.Fatalf("rendered objects = %v; want at least one with containers", objects)
+	}
+	return objects
 }
 
 func TestChartAppliesNameOverridesAndLabels(t *testing.T) {

@@ -205,8 +205,9 @@ func TestCloseReleasesAllResources(t *testing.T) {
 	}
 	checkRemoved(t, farm)
 
-	if _, err := farm.AddHost(t.Context(), "b", netfarm.NetworkLink{}); err == nil {
-		t.Error("AddHost() succeeded after Close; want an error")
+	_, err = farm.AddHost(t.Context(), "b", netfarm.NetworkLink{})
+	if err == nil || !strings.Contains(err.Error(), "farm is closed") {
+		t.Errorf("AddHost() after Close = %v; want an error reporting that the farm is closed", err)
 	}
 }
 
@@ -268,13 +269,17 @@ func TestNewRemovesAbandonedFarm(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+	dir := strings.TrimSpace(line)
+	if _, err := os.Stat(dir); err != nil {
+		t.Errorf("Stat(helper's farm directory) = %v; want it to exist while the helper is running", err)
+	}
+
 	_ = cmd.Process.Kill()
 	if err := cmd.Wait(); err == nil || cmd.ProcessState.Sys().(syscall.WaitStatus).Signal() != syscall.SIGKILL {
 		t.Fatalf("helper process exited with %v; want SIGKILL", err)
 	}
 
 	systemtest.NewFarm(t)
-	dir := strings.TrimSpace(line)
 	for _, pattern := range []string{dir, "/var/run/netns/" + filepath.Base(dir) + "*"} {
 		if found, _ := filepath.Glob(pattern); len(found) > 0 {
 			t.Errorf("abandoned farm paths %v still exist after New; want them removed", found)
