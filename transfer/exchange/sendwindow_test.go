@@ -35,6 +35,9 @@ func TestSendWindowPauseExpires(t *testing.T) {
 		f := flight{node: "a", size: (minWindow / 2), began: time.Now()}
 		w.begin(f)
 		w.markOverdue(f)
+		if w.admits(f.node, f.size) {
+			t.Fatal("admits() = true immediately after a piece became overdue; want false")
+		}
 
 		time.Sleep(overduePause)
 		if !w.admits(f.node, (minWindow / 2)) {

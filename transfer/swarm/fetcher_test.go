@@ -162,6 +162,10 @@ func TestFetcherClearsBackoffOnReceivedPiece(t *testing.T) {
 	f.Next(0, 2)
 
 	f.Busy(1, 1, ms, time.Second)
+	if got := f.Next(ms, 2); len(got) != 0 {
+		t.Fatalf("Next() during the backoff = %v; want no requests", got)
+	}
+
 	f.Received(1, 0, 43*ms)
 	if got := f.Next(43*ms, 2); len(got) != 1 {
 		t.Errorf("Next() = %v; want one retry of the rejected request", got)
@@ -308,7 +312,11 @@ func TestFetcherRequestsWantedPieceFromSeeder(t *testing.T) {
 	f.AddPeer(2, swarm.PeerInfo{}, bitmap(64, 1, 2, 3))
 	f.SetWanted(50, 54)
 
-	for _, r := range f.Next(0, 2) {
+	initial := f.Next(0, 2)
+	if len(initial) == 0 {
+		t.Fatal("Next(0) returned no requests; want at least one")
+	}
+	for _, r := range initial {
 		if r.Peer != 2 {
 			t.Fatalf("Next(0) returned request %v; want only requests to non-seeding peer 2", r)
 		}

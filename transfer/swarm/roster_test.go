@@ -129,6 +129,10 @@ func TestRosterLeaveRequeuesLostPieces(t *testing.T) {
 	}
 
 	r.Join(2, true, nil, 8)
+	if got := s.Next(ms, 8); len(got) != 0 {
+		t.Fatalf("Next() before Leave(1) = %v; want no transfers", got)
+	}
+
 	r.Leave(1)
 	if got := s.Next(2*ms, 8); len(got) != 1 || got[0] != (swarm.Scatter{Peer: 2, Piece: 0}) {
 		t.Errorf("Next() = %v; want piece 0 sent to peer 2", got)

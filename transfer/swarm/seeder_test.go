@@ -99,7 +99,12 @@ func TestSeederResendsPiecesOfRemovedPeer(t *testing.T) {
 	for i := range 3 {
 		s.Add(i)
 	}
-	for _, p := range slices.Clone(s.Next(0, 8)) {
+
+	sent := slices.Clone(s.Next(0, 8))
+	if len(sent) != 3 {
+		t.Fatalf("Next() = %v; want 3 transfers", sent)
+	}
+	for _, p := range sent {
 		if p.Piece != 2 {
 			s.Acked(1, p.Piece, ms)
 		}
@@ -159,7 +164,9 @@ func TestSeederNoTimeoutWhenAllPeersBusy(t *testing.T) {
 	s := newSeeder(2, 1, 2)
 	s.Add(0)
 	s.Add(1)
-	s.Next(0, 8)
+	if got := s.Next(0, 8); len(got) != 2 {
+		t.Fatalf("Next() = %v; want 2 transfers", got)
+	}
 
 	at, _ := s.NextWake(0)
 	if next, overdue := s.Next(at, 8), s.Overdue(); len(next) > 0 || len(overdue) > 0 {
