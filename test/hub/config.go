@@ -21,7 +21,7 @@ func validateURL(text string) error {
 		return err
 	}
 	if (u.Scheme != "http" && u.Scheme != "https") || u.Host == "" {
-		return fmt.Errorf("%q is no http or https URL", text)
+		return fmt.Errorf("%q is not an HTTP or HTTPS URL", text)
 	}
 	return nil
 }
@@ -78,7 +78,7 @@ func (c Config) Validate() error {
 		"Rate":        c.Rate,
 	} {
 		if n < 0 {
-			errs = append(errs, fmt.Errorf("%s: %d is below 0", key, n))
+			errs = append(errs, fmt.Errorf("%s must not be negative, got %d", key, n))
 		}
 	}
 

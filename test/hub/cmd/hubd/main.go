@@ -153,7 +153,7 @@ func addPrivate(cfg *hub.Config, text string) error {
 func (c tlsFlags) config() (*tls.Config, error) {
 	switch {
 	case c.cert != "" && c.names != "":
-		return nil, errors.New("-tls-cert and -tls-names exclude each other")
+		return nil, errors.New("-tls-cert and -tls-names are mutually exclusive")
 	case c.cert != "":
 		pair, err := tls.LoadX509KeyPair(c.cert, c.key)
 		if err != nil {

@@ -76,15 +76,15 @@ func TestHubdServesUntilStopped(t *testing.T) {
 
 func TestHubdReportsUsageErrors(t *testing.T) {
 	for want, args := range map[string][]string{
-		"name:password":  {"-user", "ann"},
-		"unknown user":   {"-private", "a/b=ann"},
-		"no http":        {"-backend", "localhost"},
-		"unexpected":     {"stray"},
-		"exclude":        {"-tls-cert", "x", "-tls-names", "y"},
-		"not defined":    {"-nonsense"},
-		"no such file":   {"-tls-cert", "/nonexistent", "-tls-key", "/nonexistent"},
-		"is below 0":     {"-rate", "-1"},
-		"repository=nam": {"-private", "a/b"},
+		"name:password":            {"-user", "ann"},
+		"unknown user":             {"-private", "a/b=ann"},
+		"not an HTTP or HTTPS URL": {"-backend", "localhost"},
+		"unexpected":               {"stray"},
+		"mutually exclusive":       {"-tls-cert", "x", "-tls-names", "y"},
+		"not defined":              {"-nonsense"},
+		"no such file":             {"-tls-cert", "/nonexistent", "-tls-key", "/nonexistent"},
+		"must not be negative":     {"-rate", "-1"},
+		"repository=name":          {"-private", "a/b"},
 	} {
 		var stderr bytes.Buffer
 		if code := run(t.Context(), args, io.Discard, &stderr); code != 2 || !strings.Contains(stderr.String(), want) {
