@@ -236,8 +236,14 @@ func TestAdminAPIChangesPermissions(t *testing.T) {
 	}
 
 	post("/hub/readers", `{"repo":"team/app","public":true}`)
-	post("/hub/revoke", ``)
 	if got, _ := c.getBasic(teamPath, "", ""); got != 200 {
 		t.Errorf("anonymous GET of a public manifest = %d; want 200", got)
 	}
+
+	// Revocation affects only bearer tokens, so test it on a Hub that uses token authentication.
+	h = startHub(t, hub.Config{AdminListen: "127.0.0.1:0"})
+	c = newPullClient(t, h, "team/app")
+	c.wantStatus(c.do("GET", "/v2/"), 200)
+	post("/hub/revoke", ``)
+	c.wantStatus(c.do("GET", "/v2/"), 401)
 }

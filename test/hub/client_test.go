@@ -87,6 +87,7 @@ func (c *client) login(user, password, scope string) {
 // reply holds an HTTP response, its body, and any error from sending the request or reading the body.
 type reply struct {
 	status int
+	proto  string
 	header http.Header
 	body   []byte
 	err    error
@@ -118,7 +119,7 @@ func (c *client) doCtx(ctx context.Context, method, path string, header ...strin
 	defer func() { _ = resp.Body.Close() }()
 
 	body, err := io.ReadAll(resp.Body)
-	return reply{status: resp.StatusCode, header: resp.Header, body: body, err: err}
+	return reply{status: resp.StatusCode, proto: resp.Proto, header: resp.Header, body: body, err: err}
 }
 
 func (c *client) wantStatus(r reply, status int) reply {

@@ -244,6 +244,11 @@ func TestAdminAPIManagesFaultsAndStats(t *testing.T) {
 	}
 
 	call("DELETE", "/hub/fault", "", 204)
+	if got := string(call("GET", "/hub/fault", "", 200)); got != "[]\n" {
+		t.Errorf("GET /hub/fault after DELETE = %q; want an empty list", got)
+	}
+
+	h.SetRate(1) // the download times out unless the admin API raises this limit
 	call("POST", "/hub/rate", `{"rate":100000000}`, 204)
 	c.wantStatus(c.do("GET", path), 200)
 

@@ -247,6 +247,11 @@ func TestPushSucceedsWithAuthDisabled(t *testing.T) {
 			r.body, r.header, artifact.Digest)
 	}
 
+	r = c.wantStatus(c.do("GET", "/v2/org/tool/referrers/"+image.Digest.String()+"?artifactType=text/other"), 200)
+	if bytes.Contains(r.body, []byte(artifact.Digest)) {
+		t.Errorf("GET referrers with a different artifactType = %s; want an empty list", r.body)
+	}
+
 	c.wantStatus(c.do("GET", "/v2/org/tool/manifests/v2"), 404)
 	c.wantStatus(c.do("GET", "/v2/org/other/blobs/"+image.Layers[1].Digest.String()), 404)
 }
@@ -297,8 +302,9 @@ func TestPushRequiresCredentials(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	if err := images.Push(t.Context(), image, h.URL(), "ann/app", "1", images.Auth{}); err == nil {
-		t.Error("anonymous push succeeded; want an error")
+	err = images.Push(t.Context(), image, h.URL(), "ann/app", "1", images.Auth{})
+	if err == nil || !strings.Contains(err.Error(), "401 Unauthorized") {
+		t.Errorf("anonymous Push() = %v; want a 401 error", err)
 	}
 
 	err = images.Push(t.Context(), image, h.URL(), "ann/app", "1", images.Auth{User: "ann", Password: "secret"})
@@ -355,6 +361,7 @@ func TestRateLimitAppliesAcrossDownloads(t *testing.T) {
 	}
 	t.Logf("downloads took %.3f times the theoretical minimum time", took/want)
 
+	h.SetRate(1) // the download times out unless SetRate(0) removes this limit
 	h.SetRate(0)
 	c := newClient(t, h)
 	c.wantStatus(c.do("GET", "/v2/library/app/blobs/"+image.Layers[0].Digest.String()), 200)
@@ -379,6 +386,9 @@ func TestTLSSupportsPullsAndFaults(t *testing.T) {
 	if !bytes.Equal(r.body, readBlob(t, image.Layers[0])) {
 		t.Error("GET blob over TLS returned corrupt data")
 	}
+	if r.proto != "HTTP/2.0" {
+		t.Errorf("GET blob over TLS used %s; want HTTP/2.0", r.proto)
+	}
 	if s := h.Stats(); s.SocketBytes < 3<<20 {
 		t.Errorf("Stats().SocketBytes = %d; want at least the blob size of 3 MiB", s.SocketBytes)
 	}
@@ -389,10 +399,11 @@ func TestTLSSupportsPullsAndFaults(t *testing.T) {
 		t.Errorf("GET over HTTP/2 with a CutAt fault = %d bytes, %v; want 1 MiB and an error", len(r.body), r.err)
 	}
 
+	sent := h.Stats().BlobBytes
 	h.MustFault(hub.Fault{Kind: hub.Blob, Do: hub.HangAt, At: 2 << 20, Count: 1})
 	result := make(chan reply, 1)
 	go func() { result <- c.do("GET", "/v2/library/app/blobs/"+image.Layers[0].Digest.String()) }()
-	waitFor(t, func() bool { return h.Stats().Faulted == 2 })
+	waitFor(t, func() bool { return h.Stats().Faulted == 2 && h.Stats().BlobBytes >= sent+2<<20 })
 
 	if err := h.Close(); err != nil {
 		t.Error(err)

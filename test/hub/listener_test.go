@@ -2,10 +2,12 @@ package hub_test
 
 import (
 	"encoding/json"
+	"errors"
 	"net"
 	"net/http"
 	"net/url"
 	"testing"
+	"time"
 
 	"github.com/pullonce/pullonce/test/hub"
 )
@@ -40,8 +42,9 @@ func TestListenerFromCallerIsUsedAndClosed(t *testing.T) {
 	if err := h.Close(); err != nil {
 		t.Fatal(err)
 	}
-	if _, err := ln.Accept(); err == nil {
-		t.Error("Accept() succeeded after the Hub was closed; want an error")
+	_ = ln.(*net.TCPListener).SetDeadline(time.Now()) // Accept would block if the listener were still open
+	if _, err := ln.Accept(); !errors.Is(err, net.ErrClosed) {
+		t.Errorf("Accept() after closing the Hub = %v; want net.ErrClosed", err)
 	}
 }
 

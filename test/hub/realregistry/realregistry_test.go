@@ -166,7 +166,7 @@ func TestSystemHubProxiesRealRegistry(t *testing.T) {
 
 func TestSystemStartFailsIfRegistryExitsEarly(t *testing.T) {
 	_, err := realregistry.Start(t.Context(), realregistry.Config{Program: "/bin/true", Dir: t.TempDir()})
-	if err == nil {
-		t.Error("Start() succeeded with a program that exits without listening; want an error")
+	if err == nil || !strings.Contains(err.Error(), "exited before") {
+		t.Errorf("Start(/bin/true) = %v; want an error reporting that the registry exited before listening", err)
 	}
 }

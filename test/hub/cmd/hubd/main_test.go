@@ -76,7 +76,7 @@ func TestHubdServesUntilStopped(t *testing.T) {
 
 func TestHubdReportsUsageErrors(t *testing.T) {
 	for want, args := range map[string][]string{
-		"name:password":            {"-user", "ann"},
+		"format name:password":     {"-user", "ann"},
 		"unknown user":             {"-private", "a/b=ann"},
 		"not an HTTP or HTTPS URL": {"-backend", "localhost"},
 		"unexpected":               {"stray"},
@@ -84,7 +84,7 @@ func TestHubdReportsUsageErrors(t *testing.T) {
 		"not defined":              {"-nonsense"},
 		"no such file":             {"-tls-cert", "/nonexistent", "-tls-key", "/nonexistent"},
 		"must not be negative":     {"-rate", "-1"},
-		"repository=name":          {"-private", "a/b"},
+		"format repository=name":   {"-private", "a/b"},
 	} {
 		var stderr bytes.Buffer
 		if code := run(t.Context(), args, io.Discard, &stderr); code != 2 || !strings.Contains(stderr.String(), want) {
