@@ -152,8 +152,8 @@ func testFirstPieceStreams(t *testing.T, s *blobstore.Store) {
 
 	cancel()
 	_ = pr.Close()
-	if err := <-done; err == nil {
-		t.Error("cancelled WriteRange of an incomplete blob = nil; want an error")
+	if err := <-done; !errors.Is(err, context.Canceled) {
+		t.Errorf("cancelled WriteRange of an incomplete blob = %v; want context.Canceled", err)
 	}
 }
 
@@ -174,8 +174,8 @@ func testLastPieceWithheld(t *testing.T, s *blobstore.Store) {
 
 	ctx, cancel := context.WithTimeout(t.Context(), 50*time.Millisecond)
 	defer cancel()
-	if end, err := p.Readable(ctx, 3*PieceSize); err == nil {
-		t.Errorf("Readable(last piece) with a piece missing = %d, nil; want a timeout", end)
+	if end, err := p.Readable(ctx, 3*PieceSize); !errors.Is(err, context.DeadlineExceeded) {
+		t.Errorf("Readable(last piece) with a piece missing = %d, %v; want context.DeadlineExceeded", end, err)
 	}
 	if end, err := p.Readable(timeoutContext(t), 2*PieceSize); err != nil || end != 3*PieceSize {
 		t.Errorf("Readable(piece 2) = %d, %v; want %d (the end of piece 2)", end, err, 3*PieceSize)
@@ -217,8 +217,8 @@ func testRangeReads(t *testing.T, s *blobstore.Store) {
 	}
 
 	for _, r := range [][2]int64{{-1, 1}, {0, size + 1}, {size, 1}, {1, -1}} {
-		if _, err := read(ctx, p, r[0], r[1]); err == nil {
-			t.Errorf("read(offset and length %v) succeeded; want an out-of-range error", r)
+		if got, err := read(ctx, p, r[0], r[1]); err == nil || len(got) > 0 {
+			t.Errorf("read(offset and length %v) = %d bytes, %v; want 0 bytes and an error", r, len(got), err)
 		}
 	}
 

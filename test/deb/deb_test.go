@@ -416,7 +416,11 @@ echo '{}'`)
 
 			// This command prints the inode of the socket that listens on port 5020 (hex 139C).
 			const socket = `awk '$2 ~ /:139C$/ && $4 == "0A" {print $10}' /proc/net/tcp*`
-			if before := second.run(socket); second.run("systemctl restart p2pd && "+socket) != before {
+			before := second.run(socket)
+			if before == "" {
+				second.t.Fatal("found no listener on port 5020 after setup")
+			}
+			if second.run("systemctl restart p2pd && "+socket) != before {
 				second.t.Error("restart closed the listener on port 5020; want the same socket to stay open")
 			}
 

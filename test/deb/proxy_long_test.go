@@ -384,7 +384,11 @@ func TestProxyWithSwarmComposeAndFastStart(t *testing.T) {
 				h.until("ghcr.io/team/web", "docker ps")
 			}
 
-			for digest, blob := range registry.Stats().Blobs {
+			blobs := registry.Stats().Blobs
+			if len(blobs) == 0 {
+				t.Error("registry received no blob requests; want at least one")
+			}
+			for digest, blob := range blobs {
 				if blob.Gets > 1+blob.Ranges {
 					t.Errorf("the registry sent %s %d times; want once", digest, blob.Gets)
 				}
