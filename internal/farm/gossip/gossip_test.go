@@ -186,20 +186,24 @@ func TestRingDropsLeavingNodeImmediately(t *testing.T) {
 }
 
 func TestRingUnchangedByRestart(t *testing.T) {
-	for _, how := range []string{"killed", "stopped", "killed for long"} {
-		t.Run(how, func(t *testing.T) {
+	for _, tc := range []struct {
+		name     string
+		shutdown func(*node)
+		downtime time.Duration
+	}{
+		{"crash", (*node).kill, 0},
+		{"graceful shutdown", (*node).stop, 0},
+		{"crash with long downtime", (*node).kill, 5 * time.Minute},
+	} {
+		t.Run(tc.name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				net := newNetwork(t)
 				nodes := startFarm(t, net, 5)
 				hasFullRing := func(nd *node) func() bool { return func() bool { return len(nd.RingMembers()) == 5 } }
 
-				if how == "stopped" {
-					nodes[4].stop()
-				} else {
-					nodes[4].kill()
-				}
-				if how == "killed for long" {
-					always(t, 5*time.Minute, "the ring has 5 members while the node is down", hasFullRing(nodes[0]))
+				tc.shutdown(nodes[4])
+				if tc.downtime > 0 {
+					always(t, tc.downtime, "the ring has 5 members while the node is down", hasFullRing(nodes[0]))
 				}
 
 				cfg := net.config(4, net.address(0))
