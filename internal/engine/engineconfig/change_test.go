@@ -18,8 +18,9 @@ func TestPlanRejectsInvalidMirror(t *testing.T) {
 	} {
 		for _, e := range Engines() {
 			e.Dir = t.TempDir()
-			if changes, err := e.Plan(t.Context(), m); err == nil {
-				t.Errorf("%s: Plan(%+v) = %v; want an error", e.Name, m, changes)
+			changes, err := e.Plan(t.Context(), m)
+			if err == nil || !strings.Contains(err.Error(), "the node reported an invalid") {
+				t.Errorf("%s: Plan(%+v) = %v, %v; want a validation error", e.Name, m, changes, err)
 			}
 		}
 	}
@@ -52,8 +53,9 @@ func TestDiffRedactsSecrets(t *testing.T) {
 		"[header]\n  Authorization = 'Basic secret'",
 		"-----BEGIN PRIVATE KEY-----\nMIsecret/+=\n-----END PRIVATE KEY-----",
 	} {
-		if diff := (Change{Path: "f", After: Content{text + "\n", true}}).Diff(); strings.Contains(diff, "secret") {
-			t.Errorf("Diff() for %q did not redact the secret:\n%s", text, diff)
+		diff := Change{Path: "f", After: Content{text + "\n", true}}.Diff()
+		if diff == "" || strings.Contains(diff, "secret") {
+			t.Errorf("Diff() for %q = %q; want a non-empty diff without the secret", text, diff)
 		}
 	}
 }

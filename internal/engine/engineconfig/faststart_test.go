@@ -254,8 +254,9 @@ func TestFastStartUndoEnforcesOrder(t *testing.T) {
 		t.Errorf("PlanUndo for the mirror with fast start enabled = %v; want advice to undo fast start first", err)
 	}
 
-	if err := disableFastStart(t.Context(), f); err == nil || !f.IsSetUp() {
-		t.Errorf("Undo with a running container = %v; want an error, with fast start still enabled", err)
+	err := disableFastStart(t.Context(), f)
+	if err == nil || !strings.Contains(err.Error(), "containers are running") || !f.IsSetUp() {
+		t.Errorf("Undo with a running container = %v; want advice to stop it, with fast start still enabled", err)
 	}
 
 	must(t, os.Remove(f.path(mounts)))

@@ -149,8 +149,9 @@ func TestPlanRejectsShadowingDockerCerts(t *testing.T) {
 		t.Setenv("PATH", e.Dir)
 		editFile(t, filepath.Join(e.Dir, "../docker/certs.d/a.test/ca.crt"), "", "a")
 
-		if _, err := e.Plan(t.Context(), mirror); (err != nil) != wantError {
-			t.Errorf("Plan for containerd %s = %v; want an error: %v", version, err, wantError)
+		_, err := e.Plan(t.Context(), mirror)
+		if (err != nil) != wantError || err != nil && !strings.Contains(err.Error(), "a.test/ca.crt") {
+			t.Errorf("Plan for containerd %s = %v; want an error about ca.crt: %v", version, err, wantError)
 		}
 	}
 }

@@ -14,20 +14,25 @@ import (
 func TestMetadataFitsSizeLimit(t *testing.T) {
 	long := strings.Repeat("x", maxTextBytes)
 	m := member.Member{
-		ID:          long,
-		Name:        long,
-		Server:      true,
-		Token:       long[:32],
-		BootID:      long,
-		Zone:        long,
-		Version:     long,
-		State:       member.Draining,
-		Egress:      true,
-		PeerAddr:    "255.255.255.255:65535",
-		PeerAddr6:   "[ffff:ffff:ffff:ffff:ffff:ffff:ffff:ffff]:65535",
-		ProtoMin:    1<<32 - 1,
-		ProtoMax:    1<<32 - 1,
-		Revocations: 1<<64 - 1,
+		ID:             long,
+		Name:           long,
+		Server:         true,
+		Token:          long[:32],
+		BootID:         long,
+		Zone:           long,
+		Version:        long,
+		State:          member.Draining,
+		Egress:         true,
+		PeerAddr:       "255.255.255.255:65535",
+		PeerAddr6:      "[ffff:ffff:ffff:ffff:ffff:ffff:ffff:ffff]:65535",
+		ProtoMin:       1<<32 - 1,
+		ProtoMax:       1<<32 - 1,
+		Revocations:    1<<64 - 1,
+		Impaired:       true,
+		FastStart:      true,
+		CatalogVersion: 1<<64 - 1,
+		PlanVersion:    1<<64 - 1,
+		WrittenCatalog: long[:24], // A catalog ID has 24 hexadecimal digits.
 	}
 
 	raw, err := encodeMeta(m, maxPadding)
