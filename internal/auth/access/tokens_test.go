@@ -198,30 +198,34 @@ func TestTokenValidation(t *testing.T) {
 	}
 	good := string(s.token(grant("team/app", all)))
 
-	for name, token := range map[string]auth.Credential{
-		"wrong key":            other.token(grant("team/app", all)),
-		"wrong algorithm":      tokenService{t, jose.RS256, rsaKey, ""}.token(grant("team/app", all)),
-		"wrong issuer":         s.token(grant("team/app", all, claims{"iss": "auth.example.org"})),
-		"missing issuer":       s.token(grant("team/app", all, claims{"iss": nil})),
-		"wrong audience":       s.token(grant("team/app", all, claims{"aud": "other"})),
-		"wrong audience list":  s.token(grant("team/app", all, claims{"aud": []string{"other", "farms"}})),
-		"missing audience":     s.token(grant("team/app", all, claims{"aud": nil})),
-		"expired":              s.token(grant("team/app", all, claims{"exp": ago(2 * time.Minute)})),
-		"missing expiry":       s.token(grant("team/app", all, claims{"exp": nil})),
-		"not yet valid":        s.token(grant("team/app", all, claims{"nbf": ago(-2 * time.Minute)})),
-		"corrupt signature":    auth.Credential(good[:len(good)-10] + corrupt(good[len(good)-10:])),
-		"missing signature":    auth.Credential(good[:strings.LastIndexByte(good, '.')+1]),
-		"unsigned token":       unsigned(t, grant("team/app", all)),
-		"HMAC with public key": signedByPublic(t, s, grant("team/app", all)),
-		"malformed token":      "Bearer abc",
-		"that is a password":   basic("ci", "x"),
+	for _, c := range []struct {
+		name     string
+		creds    auth.Credential
+		isBearer bool
+	}{
+		{"wrong key", other.token(grant("team/app", all)), true},
+		{"wrong algorithm", tokenService{t, jose.RS256, rsaKey, ""}.token(grant("team/app", all)), true},
+		{"wrong issuer", s.token(grant("team/app", all, claims{"iss": "auth.example.org"})), true},
+		{"missing issuer", s.token(grant("team/app", all, claims{"iss": nil})), true},
+		{"wrong audience", s.token(grant("team/app", all, claims{"aud": "other"})), true},
+		{"wrong audience list", s.token(grant("team/app", all, claims{"aud": []string{"other", "farms"}})), true},
+		{"missing audience", s.token(grant("team/app", all, claims{"aud": nil})), true},
+		{"expired", s.token(grant("team/app", all, claims{"exp": ago(2 * time.Minute)})), true},
+		{"missing expiry", s.token(grant("team/app", all, claims{"exp": nil})), true},
+		{"not yet valid", s.token(grant("team/app", all, claims{"nbf": ago(-2 * time.Minute)})), true},
+		{"corrupt signature", auth.Credential(good[:len(good)-10] + corrupt(good[len(good)-10:])), true},
+		{"missing signature", auth.Credential(good[:strings.LastIndexByte(good, '.')+1]), true},
+		{"unsigned token", unsigned(t, grant("team/app", all)), true},
+		{"HMAC with public key", signedByPublic(t, s, grant("team/app", all)), true},
+		{"malformed token", "Bearer abc", true},
+		{"password instead of token", basic("ci", "x"), false},
 	} {
 		for range 2 { // the first attempt must not cache the token as valid
-			err := p.Allow(t.Context(), request(bearer(token), "team/app", auth.Read))
+			err := p.Allow(t.Context(), request(bearer(c.creds), "team/app", auth.Read))
 			if err == nil {
-				t.Errorf("%s: Allow() = nil; want an error", name)
+				t.Errorf("%s: Allow() = nil; want an error", c.name)
 			}
-			if name != "that is a password" {
+			if c.isBearer {
 				wantChallenge(t, err, `error="invalid_token"`)
 			}
 		}

@@ -35,20 +35,20 @@ func wantSummary(t *testing.T, n *testfarm.Node, degraded bool, pattern string) 
 
 func TestStatusReportsInvalidJoinToken(t *testing.T) {
 	foreign := token.NewSecret().NewAgentToken(time.Time{}).Text()
-	for want, text := range map[string]string{
-		"belongs to another farm":    foreign,
-		"its token file is unusable": foreign[:len(foreign)-9],
+	for _, tc := range []struct{ name, token, want string }{
+		{"token from another farm", foreign, "belongs to another farm"},
+		{"truncated token", foreign[:len(foreign)-9], "its token file is unusable"},
 	} {
-		t.Run(want, func(t *testing.T) {
+		t.Run(tc.name, func(t *testing.T) {
 			testfarm.Test(t, func(t *testing.T) {
 				f := testfarm.Start(t, testfarm.Options{Servers: 1})
 				agent := f.AddAgent(func(c *node.Config) {
-					testfarm.NoError(t, os.WriteFile(c.Trust.TokenFile, []byte(text), 0o600))
+					testfarm.NoError(t, os.WriteFile(c.Trust.TokenFile, []byte(tc.token), 0o600))
 				})
 
 				time.Sleep(2 * time.Minute)
 				wantSummary(t, agent, true,
-					"^The farm needs attention: on \\S+, this node has not joined its farm: .*"+want)
+					"^The farm needs attention: on \\S+, this node has not joined its farm: .*"+tc.want)
 			})
 		})
 	}
