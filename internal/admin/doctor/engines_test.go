@@ -34,7 +34,11 @@ func TestCheckRegistriesWarnsIfAliasInUse(t *testing.T) {
 
 	for _, coverage := range []engineconfig.Coverage{engineconfig.BypassesFarm, engineconfig.PublicOnly} {
 		routes := []engineconfig.Route{{Registry: "own.example", Coverage: coverage}}
-		for _, got := range checkRegistries("docker", m, routes, []string{"10.0.0.5:5000"}) {
+		results := checkRegistries("docker", m, routes, []string{"10.0.0.5:5000"})
+		if len(results) == 0 {
+			t.Errorf("checkRegistries(%s) returned no results; want a notice", coverage)
+		}
+		for _, got := range results {
 			if got.Level != Notice || !strings.Contains(got.Hint, "as 127.0.0.1:5000/own.example/") {
 				t.Errorf("checkRegistries(%s) includes %+v; want a notice with the image name to pull", coverage, got)
 			}

@@ -56,7 +56,7 @@ func TestPodAdviceOmitsHostInstructions(t *testing.T) {
 		all = append(all, kind.advice)
 	}
 
-	hostOnly := regexp.MustCompile(`p2pd\.yaml|p2pctl setup|trust store|ca_file`)
+	hostOnly := regexp.MustCompile(`p2pd\.yaml|p2pctl setup|trust store|ca_file|systemctl|journalctl`)
 	for _, advice := range all {
 		if got := Advise(adminapi.NodeStatus{InPod: true}, advice); hostOnly.MatchString(got) {
 			t.Errorf("advice = %q; want no mention of %s", got, hostOnly.FindString(got))

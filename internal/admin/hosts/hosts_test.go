@@ -278,8 +278,10 @@ func TestMissingFailsWithoutServer(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newFarm(t, time.Hour)
 		f.set("s", "server", "")
-		if _, err := f.agent.Missing(t.Context()); err == nil {
-			t.Error("Missing() succeeded without a server; want an error")
+
+		const want = "no server is running"
+		if _, err := f.agent.Missing(t.Context()); err == nil || !strings.Contains(err.Error(), want) {
+			t.Errorf("Missing() without a server = %v; want an error containing %q", err, want)
 		}
 	})
 }

@@ -57,8 +57,9 @@ func TestDeployRuleCombinesWithReadAndWrite(t *testing.T) {
 	if err := p.Allow(t.Context(), request(ci, "team/app", auth.Write)); err != nil {
 		t.Errorf("Allow(write by ci) = %v; want nil", err)
 	}
-	if err := p.Allow(t.Context(), request(auth.Caller{}, "team/app", auth.Read)); err == nil {
-		t.Error("Allow(anonymous read) = nil; want an error")
+	err := p.Allow(t.Context(), request(auth.Caller{}, "team/app", auth.Read))
+	if !errors.Is(err, oci.ErrUnauthorized) {
+		t.Errorf("Allow(anonymous read) = %v; want ErrUnauthorized", err)
 	}
 
 	d, err := p.Deployer(t.Context(), ci, true)
@@ -70,8 +71,10 @@ func TestDeployRuleCombinesWithReadAndWrite(t *testing.T) {
 // Stored access rules can be invalid after an old backup is restored or hosted.prefix is changed.
 func TestInvalidStoredRulesDenyAccess(t *testing.T) {
 	p := newFarm(t, `rules: [{match: team/*, who: ci, allow: read}]`, htpasswd(t, "ci", "c")).voter()
-	if err := p.Allow(t.Context(), request(auth.Caller{}, "team/app", auth.Read)); err == nil {
-		t.Error("Allow(anonymous read) = nil; want an error")
+
+	err := p.Allow(t.Context(), request(auth.Caller{}, "team/app", auth.Read))
+	if want := "read the farm's access rules"; err == nil || !strings.Contains(err.Error(), want) {
+		t.Errorf("Allow(anonymous read) = %v; want an error containing %q", err, want)
 	}
 }
 

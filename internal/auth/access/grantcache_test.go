@@ -106,16 +106,16 @@ func TestVoterAppliesUserChangesImmediately(t *testing.T) {
 
 		_, hash, _ := strings.Cut(strings.TrimSpace(htpasswd(t, "alice", "new")), ":")
 		f.set(access.UserKeys+"alice", hash)
-		if err := login("old"); err == nil {
-			t.Error("Login() with the old password = nil; want an error")
+		if err := login("old"); !errors.Is(err, oci.ErrUnauthorized) {
+			t.Errorf("Login() with the old password = %v; want ErrUnauthorized", err)
 		}
 		if err := login("new"); err != nil {
 			t.Errorf("Login() with the new password = %v; want nil", err)
 		}
 
 		f.set(access.UserKeys+"alice", "")
-		if err := login("new"); err == nil {
-			t.Error("Login() as a removed user = nil; want an error")
+		if err := login("new"); !errors.Is(err, oci.ErrUnauthorized) {
+			t.Errorf("Login() as a removed user = %v; want ErrUnauthorized", err)
 		}
 	})
 }

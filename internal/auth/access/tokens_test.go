@@ -282,7 +282,7 @@ func TestTokenExpiresWhileCached(t *testing.T) {
 	s := newTokenService(t)
 	keys := s.keys()
 	synctest.Test(t, func(t *testing.T) {
-		p := withTokens(t, keys)
+		p, _ := newFarm(t, denyAll+tokenDocument(keys)).remote() // both this node and the voter cache the token
 		token := s.token(grant("team/app", []string{"pull"}, claims{"exp": time.Now().Add(10 * time.Second).Unix()}))
 		read := func() error { return p.Allow(t.Context(), request(bearer(token), "team/app", auth.Read)) }
 		if err := read(); err != nil {
@@ -401,20 +401,21 @@ func TestTokenKeyRotationAppliesImmediately(t *testing.T) {
 	old, rotated := newTokenService(t), newTokenService(t)
 	f := newFarm(t, denyAll+tokenDocument(old.keys()))
 	p := f.voter()
-	read := func(s tokenService) error {
-		return p.Allow(t.Context(),
-			request(bearer(s.token(grant("team/app", []string{"pull"}))), "team/app", auth.Read))
+	pull := grant("team/app", []string{"pull"})
+	oldToken := old.token(pull) // reused after the rotation, when its grant is already cached
+	read := func(token auth.Credential) error {
+		return p.Allow(t.Context(), request(bearer(token), "team/app", auth.Read))
 	}
 
-	if err := read(old); err != nil {
+	if err := read(oldToken); err != nil {
 		t.Fatal(err)
 	}
 
 	f.set(access.RightsKey, denyAll+tokenDocument(rotated.keys()))
-	if err := read(old); err == nil {
+	if err := read(oldToken); err == nil {
 		t.Error("Allow() with a token signed by the old key = nil; want an error")
 	}
-	if err := read(rotated); err != nil {
+	if err := read(rotated.token(pull)); err != nil {
 		t.Errorf("Allow() with a token signed by the new key = %v; want nil", err)
 	}
 }

@@ -358,8 +358,9 @@ func TestProxyRejectsOtherUsers(t *testing.T) {
 	f := newFixture(t)
 	f.user++
 	if _, _, err := send(f.start(t), "GET", "https://"+other, ""); err == nil {
-		t.Error("CONNECT from another user succeeded; want an error")
+		t.Fatal("CONNECT from another user succeeded; want an error")
 	}
+	f.log.await(t, "only root can use the registry proxy")
 }
 
 func TestReloadWaitsForOpenConnections(t *testing.T) {
