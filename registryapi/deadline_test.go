@@ -95,8 +95,8 @@ func TestRegistryTimeoutReturns503(t *testing.T) {
 	for name, path := range map[string]string{
 		"manifest":  "/v2/library/app/manifests/1",
 		"tags":      "/v2/library/app/tags/list",
-		"blob":      "/v2/library/app/blobs/" + registrytest.Unknown,
-		"referrers": "/v2/library/app/referrers/" + registrytest.Unknown,
+		"blob":      "/v2/library/app/blobs/" + registrytest.UnknownDigest,
+		"referrers": "/v2/library/app/referrers/" + registrytest.UnknownDigest,
 	} {
 		t.Run(name, func(t *testing.T) {
 			registry := registrytest.NewMemory()
@@ -203,7 +203,7 @@ func TestBlobFailureAbortsResponse(t *testing.T) {
 		"stalled source": {writePrefixThen(hang), registryapi.Default().StallTimeout},
 		"digest mismatch": {
 			writePrefixThen(func(context.Context) error {
-				return &oci.MismatchError{Digest: oci.MustDigest(registrytest.Unknown)}
+				return &oci.MismatchError{Digest: oci.MustDigest(registrytest.UnknownDigest)}
 			}), 0,
 		},
 		"too few bytes": {writePrefixThen(func(context.Context) error { return nil }), 0},

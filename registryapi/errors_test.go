@@ -25,9 +25,9 @@ func TestErrorsMapToOCICodes(t *testing.T) {
 	server := serve(t, registrytest.Config(), registry)
 	paths := map[string]string{
 		"manifest":  "/v2/library/app/manifests/1",
-		"blob":      "/v2/library/app/blobs/" + registrytest.Unknown,
+		"blob":      "/v2/library/app/blobs/" + registrytest.UnknownDigest,
 		"tags":      "/v2/library/app/tags/list",
-		"referrers": "/v2/library/app/referrers/" + registrytest.Unknown,
+		"referrers": "/v2/library/app/referrers/" + registrytest.UnknownDigest,
 	}
 
 	for _, test := range []struct {
@@ -90,11 +90,11 @@ func TestErrorIdentifiesUnconfiguredUpstream(t *testing.T) {
 	}
 
 	for path, name := range map[string]string{
-		"/v2/nowhere.example/org/app/manifests/1":                        "nowhere.example",
-		"/v2/org/app/manifests/1?ns=nowhere.example:5000":                "nowhere.example:5000",
-		"/v2/org/app/blobs/" + registrytest.Unknown + "?ns=%22quoted%22": "the requested registry",
-		"/v2/a/tags/list?ns=" + strings.Repeat("long", 30):               "the requested registry",
-		"/v2/org/app/manifests/1?ns=%3Cscript%3Enowhere.local":           "the requested registry",
+		"/v2/nowhere.example/org/app/manifests/1":                              "nowhere.example",
+		"/v2/org/app/manifests/1?ns=nowhere.example:5000":                      "nowhere.example:5000",
+		"/v2/org/app/blobs/" + registrytest.UnknownDigest + "?ns=%22quoted%22": "the requested registry",
+		"/v2/a/tags/list?ns=" + strings.Repeat("long", 30):                     "the requested registry",
+		"/v2/org/app/manifests/1?ns=%3Cscript%3Enowhere.local":                 "the requested registry",
 	} {
 		r := httptest.NewRequest("GET", "http://localhost"+path, nil)
 		w := httptest.NewRecorder()
@@ -123,10 +123,10 @@ func TestMirrorRejectsPushes(t *testing.T) {
 	server := serve(t, registrytest.Config(), registrytest.NewMemory())
 	for _, push := range []string{
 		"POST /v2/library/app/blobs/uploads/",
-		"POST /v2/library/app/blobs/uploads/?mount=" + registrytest.Unknown + "&from=library/other",
-		"PATCH /v2/library/app/blobs/uploads/1", "PUT /v2/library/app/blobs/uploads/1?digest=" + registrytest.Unknown,
-		"PUT /v2/library/app/manifests/1", "DELETE /v2/library/app/manifests/" + registrytest.Unknown,
-		"DELETE /v2/library/app/blobs/" + registrytest.Unknown,
+		"POST /v2/library/app/blobs/uploads/?mount=" + registrytest.UnknownDigest + "&from=library/other",
+		"PATCH /v2/library/app/blobs/uploads/1", "PUT /v2/library/app/blobs/uploads/1?digest=" + registrytest.UnknownDigest,
+		"PUT /v2/library/app/manifests/1", "DELETE /v2/library/app/manifests/" + registrytest.UnknownDigest,
+		"DELETE /v2/library/app/blobs/" + registrytest.UnknownDigest,
 		"OPTIONS /v2/", "BREW /v2/coffee",
 	} {
 		method, path, _ := strings.Cut(push, " ")

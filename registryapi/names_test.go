@@ -21,7 +21,7 @@ func TestReferrersFilterPreservesPlusSign(t *testing.T) {
 
 	for _, encoded := range []string{"application/spdx+json", "application%2Fspdx%2Bjson"} {
 		got = ""
-		send(t, server, "GET", "/v2/library/app/referrers/"+registrytest.Unknown+"?artifactType="+encoded)
+		send(t, server, "GET", "/v2/library/app/referrers/"+registrytest.UnknownDigest+"?artifactType="+encoded)
 		if got != "application/spdx+json" {
 			t.Errorf("artifactType=%s was decoded as %q; want application/spdx+json", encoded, got)
 		}

@@ -71,7 +71,7 @@ func TestCacheControlIsImmutableOnlyForDigests(t *testing.T) {
 		"/v2/library/app/manifests/1":                               "no-cache",
 		"/v2/library/app/manifests/" + img.Index.Digest.String():    "max-age=31536000, immutable",
 		"/v2/library/app/blobs/" + img.Layers[0].Digest.String():    "max-age=31536000, immutable",
-		"/v2/library/app/blobs/" + registrytest.Unknown:             "no-store",
+		"/v2/library/app/blobs/" + registrytest.UnknownDigest:       "no-store",
 		"/v2/library/app/manifests/" + strings.Repeat("missing", 3): "no-store",
 	} {
 		if got := send(t, server, "GET", path).Header.Get("Cache-Control"); got != want {
@@ -143,7 +143,7 @@ func TestManifestCorruptionReturns500(t *testing.T) {
 	server := serve(t, registrytest.Config(), registry)
 
 	for name, tweak := range map[string]func(m *mirror.Manifest){
-		"wrong digest":       func(m *mirror.Manifest) { m.Digest = oci.MustDigest(registrytest.Unknown) },
+		"wrong digest":       func(m *mirror.Manifest) { m.Digest = oci.MustDigest(registrytest.UnknownDigest) },
 		"truncated manifest": func(m *mirror.Manifest) { m.Raw = m.Raw[:10] },
 	} {
 		registry.Tweak = func(m mirror.Manifest) (mirror.Manifest, bool) {
@@ -397,7 +397,7 @@ func TestReferrersEndpoint(t *testing.T) {
 		{"?artifactType=a%2Fb", "a/b", "artifactType"},
 		{"?artifactType=c/d", "c/d", ""},
 	} {
-		got := send(t, server, "GET", "/v2/library/app/referrers/"+registrytest.Unknown+test.query)
+		got := send(t, server, "GET", "/v2/library/app/referrers/"+registrytest.UnknownDigest+test.query)
 		if got.Status != 200 || got.Body != index || got.Header.Get("Content-Type") != oci.MediaTypeOCIIndex {
 			t.Errorf("GET referrers%s = %d %s %s; want 200 with an empty OCI index",
 				test.query, got.Status, got.Header.Get("Content-Type"), got.Body)
@@ -410,5 +410,5 @@ func TestReferrersEndpoint(t *testing.T) {
 
 	registry.Refer = func(oci.Digest, string) (mirror.Page, error) { return mirror.Page{}, oci.ErrUnsupported }
 	registrytest.WantError(t, "upstream without a referrers API",
-		send(t, server, "GET", "/v2/library/app/referrers/"+registrytest.Unknown), 404, "UNSUPPORTED")
+		send(t, server, "GET", "/v2/library/app/referrers/"+registrytest.UnknownDigest), 404, "UNSUPPORTED")
 }

@@ -132,7 +132,7 @@ func startPopulatedFarm(t *testing.T) *populatedFarm {
 
 	f.cached = testfarm.PutImage(t, f.Farm, 1, cachedRepo, "stable", layerBytes)
 	f.pinned = testfarm.PutImage(t, f.Farm, 2, testfarm.Web, "stable", layerBytes)
-	testfarm.Operate(t, f.Farm, imageapi.SetPin, testfarm.WebStable, imageapi.Request{})
+	testfarm.RunImageCommand(t, f.Farm, imageapi.SetPin, testfarm.WebStable, imageapi.Request{})
 	testfarm.PutImage(t, f.Farm, 3, testfarm.Web, "stable", layerBytes) // served only if a node loses the pin
 	f.pushed = testfarm.HostedAt(t, leader, pushedRepo).PushImage("stable", 4, layerBytes)
 

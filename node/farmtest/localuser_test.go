@@ -131,11 +131,11 @@ func TestHungWebhookDoesNotDelayOtherRepos(t *testing.T) {
 		}})
 
 		for i := range 20 { // flood both a single repository and many separate repositories
-			testfarm.HostedAt(t, f.Nodes[0], "noisy/app").Small(uint64(i), fmt.Sprint(i))
-			testfarm.HostedAt(t, f.Nodes[0], fmt.Sprint("noisy/", i)).Small(uint64(i), "1")
+			testfarm.HostedAt(t, f.Nodes[0], "noisy/app").PushSmallImage(uint64(i), fmt.Sprint(i))
+			testfarm.HostedAt(t, f.Nodes[0], fmt.Sprint("noisy/", i)).PushSmallImage(uint64(i), "1")
 		}
 
-		testfarm.HostedAt(t, f.Nodes[0], testfarm.Web).Small(100, "1")
+		testfarm.HostedAt(t, f.Nodes[0], testfarm.Web).PushSmallImage(100, "1")
 		time.Sleep(5 * time.Second)
 		if !called.Load() {
 			t.Error("webhook was not called within 5s of the push")

@@ -74,7 +74,7 @@ func TestHostReplacementKeepsPushesAndPins(t *testing.T) {
 			testfarm.Test(t, func(t *testing.T) {
 				f := testfarm.Start(t, testfarm.Options{Servers: 3, Agents: 1})
 				pinned := testfarm.PutImage(t, f, 124_000, testfarm.Web, "stable", 2048)
-				testfarm.Operate(t, f, imageapi.SetPin, testfarm.WebStable, imageapi.Request{})
+				testfarm.RunImageCommand(t, f, imageapi.SetPin, testfarm.WebStable, imageapi.Request{})
 				testfarm.PutImage(t, f, 124_001, testfarm.Web, "stable", 2048)
 
 				var tags []string

@@ -122,7 +122,7 @@ func TestDamagedCatalogDoesNotBlockPulls(t *testing.T) {
 		h := testfarm.HostedAt(t, n, "team/app")
 		h.PushImage("1", 1, 5000)
 		// The pin causes a second alarm, which must not displace the catalog alarm from the summary.
-		testfarm.Operate(t, f, imageapi.SetPin, "farm.internal/team/app:1", imageapi.Request{})
+		testfarm.RunImageCommand(t, f, imageapi.SetPin, "farm.internal/team/app:1", imageapi.Request{})
 
 		n.Stop()
 		testfarm.NoError(t, os.Remove(filepath.Join(n.Config.DataDir, "catalog", "catalog.json")))

@@ -42,7 +42,7 @@ func missingForDistant(context.Context) error {
 		programs = append(programs, filepath.Join(toolsDir, e.daemon))
 	}
 	_, err := os.Stat("/dev/net/tun")
-	return errors.Join(err, netfarm.Missing(programs...))
+	return errors.Join(err, netfarm.CheckPrerequisites(programs...))
 }
 
 // A distantSite is a site with container engines and a high-latency link to the upstream.

@@ -126,7 +126,7 @@ func figures() []figure {
 
 // needRoot returns a function that checks for root privileges, network namespace support and the given programs.
 func needRoot(programs ...string) func(context.Context) error {
-	return func(context.Context) error { return netfarm.Missing(programs...) }
+	return func(context.Context) error { return netfarm.CheckPrerequisites(programs...) }
 }
 
 // alternate calls both functions, reversing their order on every other run to avoid ordering bias.

@@ -63,7 +63,7 @@ func TestPodmanPullsOnlyChangedFiles(t *testing.T) {
 	readers := make([]*netfarm.Podman, len(hosts))
 	for i, h := range hosts {
 		if readers[i], err = h.NewPodman(mirrors); err == nil {
-			err = readers[i].ReadPartialImages()
+			err = readers[i].EnablePartialPulls()
 		}
 		if err != nil {
 			t.Fatal(err)

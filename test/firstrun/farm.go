@@ -41,7 +41,7 @@ const (
 // Missing returns an error that lists any missing prerequisites for running a Farm, or nil if there are none.
 func Missing(ctx context.Context) error {
 	_, dockerErr := findDocker(ctx)
-	return errors.Join(netfarm.Missing("nsenter", "unshare", "runc", python), findEROFS(ctx), dockerErr)
+	return errors.Join(netfarm.CheckPrerequisites("nsenter", "unshare", "runc", python), findEROFS(ctx), dockerErr)
 }
 
 func findEROFS(ctx context.Context) error {

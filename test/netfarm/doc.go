@@ -6,5 +6,6 @@
 // Hosts are isolated from the machine's own network, so many farms can use the same addresses concurrently. If a
 // process is killed before it closes its farm, the next call to New removes the farm.
 //
-// The package needs root and iproute2; see Missing. A Farm and its hosts are safe for concurrent use.
+// The package needs root and iproute2; see CheckPrerequisites. A Farm and its hosts are safe for concurrent
+// use.
 package netfarm

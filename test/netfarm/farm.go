@@ -48,9 +48,9 @@ type Farm struct {
 }
 
 // New creates a farm with no hosts. It also removes farms left behind by killed processes. It returns an error if a
-// prerequisite is missing (see Missing) or a namespace cannot be created.
+// prerequisite is missing (see CheckPrerequisites) or a namespace cannot be created.
 func New(ctx context.Context, cfg Config) (*Farm, error) {
-	if err := Missing(); err != nil {
+	if err := CheckPrerequisites(); err != nil {
 		return nil, err
 	}
 	if cfg.Dir == "" {

@@ -24,9 +24,9 @@ const (
 	namePrefix = "pf-"
 )
 
-// Missing returns an error if the process is not running as root or a required program is not installed. It checks the
+// CheckPrerequisites returns an error if the process is not running as root or a required program is not installed. It checks the
 // given programs in addition to those that New needs.
-func Missing(programs ...string) error {
+func CheckPrerequisites(programs ...string) error {
 	if os.Geteuid() != 0 {
 		return errors.New("network namespaces require root")
 	}

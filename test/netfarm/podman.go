@@ -27,9 +27,9 @@ func (h *Host) NewPodman(registries string) (*Podman, error) {
 	return p, nil
 }
 
-// ReadPartialImages enables partial pulls, in which podman downloads only the files it is missing from a layer. This
+// EnablePartialPulls enables partial pulls, in which podman downloads only the files it is missing from a layer. This
 // requires layers in zstd:chunked format.
-func (p *Podman) ReadPartialImages() error {
+func (p *Podman) EnablePartialPulls() error {
 	file := filepath.Join(p.dir, "storage.conf")
 	err := writeFile(file, fmt.Sprintf(`[storage]
 driver = "overlay"

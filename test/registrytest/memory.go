@@ -226,5 +226,5 @@ func (b *memoryBlob) WriteRange(_ context.Context, w io.Writer, off, n int64) er
 	return nil
 }
 
-// Unknown is a digest that matches no content.
-const Unknown = "sha256:0000000000000000000000000000000000000000000000000000000000000000"
+// UnknownDigest is a digest that matches no content.
+const UnknownDigest = "sha256:0000000000000000000000000000000000000000000000000000000000000000"

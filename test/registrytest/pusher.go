@@ -82,8 +82,8 @@ func (p Pusher) Start() string {
 	return location
 }
 
-// With returns location with its digest query parameter set to d.
-func With(location string, d oci.Digest) string {
+// WithDigest returns location with its digest query parameter set to d.
+func WithDigest(location string, d oci.Digest) string {
 	u, err := url.Parse(location)
 	if err != nil {
 		panic(err)
@@ -98,13 +98,13 @@ func With(location string, d oci.Digest) string {
 func (p Pusher) Blob(data []byte) oci.Descriptor {
 	p.T.Helper()
 	d := oci.FromBytes(oci.SHA256, data)
-	got := p.Want(201, "PUT", With(p.Start(), d), bytes.NewReader(data))
-	p.Created(got, d, data)
+	got := p.Want(201, "PUT", WithDigest(p.Start(), d), bytes.NewReader(data))
+	p.CheckBlobCreated(got, d, data)
 	return oci.Descriptor{MediaType: "application/octet-stream", Digest: d, Size: int64(len(data))}
 }
 
-// Created checks the response to a blob upload and verifies that the blob can be read back.
-func (p Pusher) Created(got Response, d oci.Digest, data []byte) {
+// CheckBlobCreated checks the response to a blob upload and verifies that the blob can be read back.
+func (p Pusher) CheckBlobCreated(got Response, d oci.Digest, data []byte) {
 	p.T.Helper()
 	if got.Header.Get("Docker-Content-Digest") != d.String() {
 		p.T.Errorf("Docker-Content-Digest = %q; want %s", got.Header.Get("Docker-Content-Digest"), d)
@@ -122,7 +122,7 @@ func (p Pusher) Created(got Response, d oci.Digest, data []byte) {
 	}
 }
 
-func (p Pusher) UnknownBlob(d oci.Digest) {
+func (p Pusher) CheckBlobMissing(d oci.Digest) {
 	p.T.Helper()
 	WantError(p.T, "GET missing blob", p.Do("GET", "/blobs/"+d.String(), nil), 404,
 		missingBlobCode(p.Do("GET", "/blobs/"+d.String(), nil)))
@@ -165,7 +165,7 @@ func (p Pusher) Chunked(data []byte, d oci.Digest, lastByPut bool) Response {
 
 		part := bytes.NewReader(data[first : last+1])
 		if lastByPut && last == len(data)-1 {
-			return p.Want(201, "PUT", With(location, d), part, headers...)
+			return p.Want(201, "PUT", WithDigest(location, d), part, headers...)
 		}
 
 		got := p.Want(202, "PATCH", location, part, headers...)
@@ -175,7 +175,7 @@ func (p Pusher) Chunked(data []byte, d oci.Digest, lastByPut bool) Response {
 		location = got.Header.Get("Location")
 	}
 
-	return p.Want(201, "PUT", With(location, d), nil)
+	return p.Want(201, "PUT", WithDigest(location, d), nil)
 }
 
 // PushedImage starts a registry and pushes a test image to it.

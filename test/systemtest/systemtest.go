@@ -48,7 +48,7 @@ var interrupted = sync.OnceValue(func() context.Context {
 // first. NewFarm requires root and the given programs; see package needs.
 func NewFarm(t *testing.T, programs ...string) *netfarm.Farm {
 	t.Helper()
-	needs.NoError(t, netfarm.Missing(programs...))
+	needs.NoError(t, netfarm.CheckPrerequisites(programs...))
 	farm, err := netfarm.New(interrupted(), netfarm.Config{Keep: Keep()})
 	if err != nil {
 		t.Fatal(err)

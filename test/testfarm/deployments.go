@@ -18,7 +18,7 @@ const BlockReason = "a backdoor, ask the security team"
 
 func BlockImage(t *testing.T, f *Farm, image string) imageapi.Result {
 	t.Helper()
-	return Operate(t, f, imageapi.SetBlock, image, imageapi.Request{Reason: BlockReason})
+	return RunImageCommand(t, f, imageapi.SetBlock, image, imageapi.Request{Reason: BlockReason})
 }
 
 const (
@@ -37,8 +37,8 @@ func RolloutFarm(t *testing.T, nodes int, changes ...func(int, *node.Config)) *F
 	}})
 }
 
-// Operate runs an image command on the first node, retrying until the catalog has a quorum.
-func Operate(t *testing.T, f *Farm, c imageapi.Command, image string, q imageapi.Request) imageapi.Result {
+// RunImageCommand runs an image command on the first node, retrying until the catalog has a quorum.
+func RunImageCommand(t *testing.T, f *Farm, c imageapi.Command, image string, q imageapi.Request) imageapi.Result {
 	t.Helper()
 	q.Images = []string{image}
 	return WithQuorum(t, f, func(ctx context.Context) (adminapi.ImageResult, error) {
@@ -49,18 +49,19 @@ func Operate(t *testing.T, f *Farm, c imageapi.Command, image string, q imageapi
 // WarmAll preloads an image on all hosts and waits until they are ready.
 func WarmAll(t *testing.T, f *Farm, image string, seconds float64) {
 	t.Helper()
-	r := Operate(t, f, imageapi.Warm, image, imageapi.Request{TTLSeconds: seconds, MinHostsPercent: 100})
+	r := RunImageCommand(t, f, imageapi.Warm, image, imageapi.Request{TTLSeconds: seconds, MinHostsPercent: 100})
 	if !r.Started {
 		t.Fatalf("preloading of %s did not start; host status: %+v", image, r.Hosts)
 	}
 
 	f.Eventually("all hosts to finish preloading", func() bool {
-		return Operate(t, f, imageapi.Progress, r.Images[0].Name.String(), imageapi.Request{}).Ready() == len(f.Nodes)
+		return RunImageCommand(t, f, imageapi.Progress, r.Images[0].Name.String(),
+			imageapi.Request{}).Ready() == len(f.Nodes)
 	})
 }
 
-// StableAt returns the digest that WebStable resolves to on the given node.
-func StableAt(t *testing.T, n *Node) string {
+// ResolveStableTag returns the digest that WebStable resolves to on the given node.
+func ResolveStableTag(t *testing.T, n *Node) string {
 	return n.Request(t.Context(), http.MethodHead, Web+"/manifests/stable",
 		AcceptAll...).Header.Get("Docker-Content-Digest")
 }
@@ -69,15 +70,15 @@ func StableAt(t *testing.T, n *Node) string {
 func WantStable(t *testing.T, want *images.Image, nodes ...*Node) {
 	t.Helper()
 	for _, n := range nodes {
-		if got := StableAt(t, n); got != want.Digest.String() {
+		if got := ResolveStableTag(t, n); got != want.Digest.String() {
 			t.Errorf("%s resolves the tag to %q; want %s", n.ID(), got, want.Digest)
 		}
 	}
 }
 
-// ImageAt builds an image with the given layer sizes. Unless repo is empty, it adds the image to the upstream as
+// BuildGzipImage builds an image with the given layer sizes. Unless repo is empty, it adds the image to the upstream as
 // repo:1.
-func ImageAt(t *testing.T, f *Farm, repo string, seed uint64, sizes ...int64) *images.Image {
+func BuildGzipImage(t *testing.T, f *Farm, repo string, seed uint64, sizes ...int64) *images.Image {
 	t.Helper()
 	i, err := images.Build(t.Context(), t.TempDir(),
 		images.Spec{Layers: images.RandomLayers(seed, sizes...), Compression: images.Gzip})

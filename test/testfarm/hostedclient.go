@@ -151,8 +151,8 @@ func (h HostedRepository) Put(m Document, tag string) Reply {
 	return r
 }
 
-// Small pushes a small image to a tag.
-func (h HostedRepository) Small(seed uint64, tag string) Document {
+// PushSmallImage pushes a small image to a tag.
+func (h HostedRepository) PushSmallImage(seed uint64, tag string) Document {
 	h.T.Helper()
 	config := h.Blob(fmt.Appendf(nil, `{"architecture":"amd64","os":"linux","seed":%d,"of":%q}`, seed, h.Name))
 	config.MediaType = "application/vnd.oci.image.config.v1+json"

@@ -101,8 +101,8 @@ func (e *ScriptedP2pengine) Grant() string {
 	return ""
 }
 
-// WebAt returns a digest reference to i in the Web repository.
-func WebAt(i *images.Image) oci.Image {
+// WebImageRef returns a digest reference to i in the Web repository.
+func WebImageRef(i *images.Image) oci.Image {
 	return oci.Image{
 		Repository: oci.Repository{Upstream: oci.DockerHub, Path: Web},
 		Digest:     oci.MustDigest(i.Digest.String()),

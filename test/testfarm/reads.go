@@ -13,8 +13,8 @@ import (
 	"github.com/pullonce/pullonce/test/images"
 )
 
-// ManifestAt fails the test unless the node serves the image's manifest by digest.
-func ManifestAt(t *testing.T, n *Node, repo string, i *images.Image) {
+// WantManifest fails the test unless the node serves the image's manifest by digest.
+func WantManifest(t *testing.T, n *Node, repo string, i *images.Image) {
 	t.Helper()
 	r := n.Request(t.Context(), http.MethodGet, repo+"/manifests/"+i.Digest.String(), AcceptAll...)
 	if r.Status != http.StatusOK || !bytes.Equal(r.Body, i.Raw) || r.Header.Get("Content-Type") != i.MediaType {

@@ -64,7 +64,7 @@ func TestCacheRecoversFromDeletedDirectories(t *testing.T) {
 					pullAndStore(t, f, n, repo, d)
 				}
 
-				testfarm.HostedAt(t, n, "app").Small(145_003, "1")
+				testfarm.HostedAt(t, n, "app").PushSmallImage(145_003, "1")
 				if alarms := n.MustStatus().Alarms; len(alarms) > 0 {
 					t.Errorf("alarms = %q; want none", alarms)
 				}

@@ -52,8 +52,8 @@ func TestOpenLayerRejectsExcludedRepository(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 1, Change: func(_ int, c *node.Config) {
 			c.FastStartExclude = []string{"team/agent"}
 		}})
-		layer := testfarm.ImageAt(t, f, testfarm.Web, 3801, 5000).Layers[0]
-		testfarm.ImageAt(t, f, "team/agent", 3801, 5000)
+		layer := testfarm.BuildGzipImage(t, f, testfarm.Web, 3801, 5000).Layers[0]
+		testfarm.BuildGzipImage(t, f, "team/agent", 3801, 5000)
 
 		testfarm.AwaitUnpacked(t, f, f.Nodes[0], testfarm.LayerOf(testfarm.Web, layer))
 		if _, err := testfarm.OpenLayer(t, f.Nodes[0], testfarm.LayerOf("docker.io/team/agent:1", layer)); err == nil {

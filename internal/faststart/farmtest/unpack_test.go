@@ -31,7 +31,7 @@ const (
 func TestUnpackRunsOncePerLayer(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 2, Agents: 2})
-		i := testfarm.ImageAt(t, f, testfarm.Web, 2801, 3<<20, 5000, 6000, 7000, 8000, 9000)
+		i := testfarm.BuildGzipImage(t, f, testfarm.Web, 2801, 3<<20, 5000, 6000, 7000, 8000, 9000)
 		agents := f.Agents()
 		if r := agents[0].Request(t.Context(), http.MethodGet, testfarm.Web+"/manifests/1"); r.Status != http.StatusOK {
 			t.Fatalf("GET manifest = %+v; want status 200", r)
@@ -79,7 +79,7 @@ func TestUnpackRepeatsAfterFarmChange(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 1})
 		n := f.Nodes[0]
-		q := testfarm.LayerOf(testfarm.Web, testfarm.ImageAt(t, f, testfarm.Web, 2809, 5000).Layers[0])
+		q := testfarm.LayerOf(testfarm.Web, testfarm.BuildGzipImage(t, f, testfarm.Web, 2809, 5000).Layers[0])
 		old := testfarm.AwaitUnpacked(t, f, n, q)
 
 		f.NewTokens()
@@ -103,7 +103,7 @@ func TestUnpackRepeatsAfterEviction(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.RolloutFarm(t, 1, func(_ int, c *node.Config) { c.Store.MaxBytes = 16 << 20 })
 		n := f.Nodes[0]
-		i := testfarm.ImageAt(t, f, testfarm.Web, 2802, 1<<20)
+		i := testfarm.BuildGzipImage(t, f, testfarm.Web, 2802, 1<<20)
 		q := testfarm.LayerOf(testfarm.Web, i.Layers[0])
 		first := testfarm.AwaitUnpacked(t, f, n, q)
 
@@ -123,7 +123,7 @@ func TestUnpackRepeatsAfterEviction(t *testing.T) {
 		seed := uint64(2900)
 		f.Eventually("the layer to be evicted and unpacked again", func() bool {
 			seed++
-			for _, layer := range testfarm.ImageAt(t, f, "team/other", seed, 4<<20, 4<<20, 4<<20, 4<<20, 4<<20).Layers {
+			for _, layer := range testfarm.BuildGzipImage(t, f, "team/other", seed, 4<<20, 4<<20, 4<<20, 4<<20, 4<<20).Layers {
 				if err := n.Pull(t.Context(), "team/other", layer.Digest); err != nil {
 					t.Fatal(err)
 				}
@@ -141,8 +141,8 @@ func TestUnpackOnPushAndWarmRequiresFastStart(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 1})
 		server, agent := f.Nodes[0], f.Nodes[1]
 		pushAndWarm := func(seed uint64) (pushed, warmed *images.Image) {
-			pushed = testfarm.ImageAt(t, f, "", seed, 5000, 6000)
-			warmed = testfarm.ImageAt(t, f, testfarm.Web, seed+1, 7000)
+			pushed = testfarm.BuildGzipImage(t, f, "", seed, 5000, 6000)
+			warmed = testfarm.BuildGzipImage(t, f, testfarm.Web, seed+1, 7000)
 			if err := server.Push(t.Context(), pushed, "farm.internal/team/app", "1", images.Auth{}); err != nil {
 				t.Fatal(err)
 			}
@@ -212,9 +212,9 @@ func TestUnpackPrivateLayerRequiresAuthorization(t *testing.T) {
 		server := f.Nodes[0]
 		allowed := f.Nodes[1]
 		other := f.Nodes[2]
-		secret := testfarm.ImageAt(t, f, testfarm.SecretRepo, 2830, 5000).Layers[0]
-		unread := testfarm.ImageAt(t, f, testfarm.SecretRepo, 2831, 6000).Layers[0]
-		testfarm.ImageAt(t, f, testfarm.OpenRepo, 2832, 7000)
+		secret := testfarm.BuildGzipImage(t, f, testfarm.SecretRepo, 2830, 5000).Layers[0]
+		unread := testfarm.BuildGzipImage(t, f, testfarm.SecretRepo, 2831, 6000).Layers[0]
+		testfarm.BuildGzipImage(t, f, testfarm.OpenRepo, 2832, 7000)
 
 		request := &unpackpb.FindRequest{
 			Upstream: oci.DockerHub,
@@ -274,7 +274,7 @@ func TestUnpackPrivateLayerRequiresAuthorization(t *testing.T) {
 func TestOpenLayerHardLinkStoresWithoutSending(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 2})
-		q := testfarm.LayerOf(testfarm.Web, testfarm.ImageAt(t, f, testfarm.Web, 2899, 3<<20).Layers[0])
+		q := testfarm.LayerOf(testfarm.Web, testfarm.BuildGzipImage(t, f, testfarm.Web, 2899, 3<<20).Layers[0])
 		agent := f.Agents()[1]
 		want := testfarm.AwaitUnpacked(t, f, f.Agents()[0], q)
 
@@ -308,7 +308,7 @@ func TestUnpackLogsInaccessibleRepositoryOnce(t *testing.T) {
 		}
 		f.Start(testfarm.Options{Servers: 1, Agents: 1})
 
-		layer := testfarm.ImageAt(t, f, testfarm.SecretRepo, 5900, 5000).Layers[0]
+		layer := testfarm.BuildGzipImage(t, f, testfarm.SecretRepo, 5900, 5000).Layers[0]
 		agent := f.Agents()[0]
 		authHeader := []string{"Authorization", testfarm.BasicAuth("alice:a-pass")}
 

@@ -71,7 +71,7 @@ func TestAgentPushRequiresCredentials(t *testing.T) {
 		}
 
 		f.Eventually("the empty registry to report no access warning", func() bool { return !hasAccessWarning() })
-		testfarm.HostedAt(t, agent, "team/app").Small(6110, "1")
+		testfarm.HostedAt(t, agent, "team/app").PushSmallImage(6110, "1")
 		f.Eventually("a warning that anonymous pushes are allowed", hasAccessWarning)
 
 		testfarm.SetUser(t, f, server, "alice", "a")
@@ -97,7 +97,7 @@ func TestPushRestoresLostBlob(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 1})
 		server := f.Nodes[0]
 		h := testfarm.HostedAt(t, f.Nodes[1], "lost/app")
-		h.Small(6120, "1")
+		h.PushSmallImage(6120, "1")
 		layer := testfarm.RandomBytes(6120, 700)
 
 		server.Stop()

@@ -73,7 +73,7 @@ func checkPull(c conformance) {
 	t := c.T
 	wantRejected(c.HostedRepository, http.StatusNotFound, "MANIFEST_UNKNOWN", http.MethodGet, "/manifests/1", nil)
 
-	m := c.Small(2000, "1")
+	m := c.PushSmallImage(2000, "1")
 	layer := testfarm.RandomBytes(2000, 700)
 	blob := "/blobs/" + testfarm.Sum256(layer).String()
 	unknownDigest := testfarm.Sum256([]byte("nothing")).String()
@@ -342,7 +342,7 @@ func (c conformance) readBack(m testfarm.Document, tag string) {
 func checkTagList(c conformance) {
 	wantRejected(c.HostedRepository, http.StatusNotFound, "NAME_UNKNOWN", http.MethodGet, "/tags/list", nil)
 
-	m := c.Small(2500, "d")
+	m := c.PushSmallImage(2500, "d")
 	all := []string{"a", "b", "c", "d", "test0", "test1"}
 	for _, tag := range all {
 		c.Put(m, tag)
@@ -397,7 +397,7 @@ func checkTagList(c conformance) {
 func checkReferrers(c conformance) {
 	empty := c.Blob([]byte("{}"))
 	empty.MediaType = "application/vnd.oci.empty.v1+json"
-	subject := c.Small(2600, "subject")
+	subject := c.PushSmallImage(2600, "subject")
 	missing := testfarm.ManifestOf(c.T, oci.MediaTypeOCIManifest,
 		map[string]any{"config": empty, "layers": []oci.Descriptor{empty}})
 
@@ -509,7 +509,7 @@ func (c conformance) wantReferrers(d oci.Digest, artifactType string, want ...te
 }
 
 func checkDeletes(c conformance) {
-	m := c.Small(2700, "one")
+	m := c.PushSmallImage(2700, "one")
 	c.Put(m, "two")
 
 	c.Want(http.StatusAccepted, http.MethodDelete, "/manifests/one", nil)

@@ -59,7 +59,7 @@ func checkPushVisibility(t *testing.T, f *testfarm.Farm) {
 // digest.
 func checkTagUpdates(t *testing.T, f *testfarm.Farm) {
 	h := testfarm.HostedAt(t, f.Nodes[0], "moving/app")
-	m := h.Small(1100, "latest")
+	m := h.PushSmallImage(1100, "latest")
 
 	for i := range 18 {
 		n := f.Nodes[(i*5+1)%len(f.Nodes)]
@@ -81,7 +81,7 @@ func checkTagUpdates(t *testing.T, f *testfarm.Farm) {
 // checkDeleteVisibility deletes a tag, a manifest and a blob, and checks that all nodes stop serving them.
 func checkDeleteVisibility(t *testing.T, f *testfarm.Farm) {
 	h := testfarm.HostedAt(t, f.Nodes[1], "deleted/app")
-	m := h.Small(1200, "kept")
+	m := h.PushSmallImage(1200, "kept")
 	h.Put(m, "gone")
 	blob := h.Blob(testfarm.RandomBytes(1201, 300<<10))
 
@@ -194,7 +194,7 @@ func checkBlobIsolation(t *testing.T, f *testfarm.Farm) {
 // checkListsMatch checks that all nodes return the same lists of tags and repositories.
 func checkListsMatch(t *testing.T, f *testfarm.Farm) {
 	h := testfarm.HostedAt(t, f.Nodes[3], "lists/app")
-	m := h.Small(1400, "b")
+	m := h.PushSmallImage(1400, "b")
 	for _, tag := range []string{"a", "c"} {
 		h.Put(m, tag)
 	}

@@ -46,7 +46,7 @@ func TestRestoreFromBackupAndLastVoter(t *testing.T) {
 
 		image := h.PushImage("image", 8000, mib, 5000)
 		tags["image"] = image.Digest.String()
-		m := h.Small(8001, "moved")
+		m := h.PushSmallImage(8001, "moved")
 		for i := range 5 {
 			tags["moved"] = pushVariant(h.At(f.Nodes[i%4]), m, "moved", i).Digest.String()
 		}
@@ -91,7 +91,7 @@ func TestRestoreFromBackupAndLastVoter(t *testing.T) {
 				}
 			}
 
-			h.At(f.Nodes[3]).Small(uint64(8100+checks), "fresh")
+			h.At(f.Nodes[3]).PushSmallImage(uint64(8100+checks), "fresh")
 			h.At(f.Nodes[2]).Want(http.StatusAccepted, http.MethodDelete, "/manifests/fresh", nil)
 			tags["fresh"] = ""
 			for _, n := range f.Nodes {

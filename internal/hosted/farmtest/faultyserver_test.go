@@ -80,7 +80,8 @@ func TestGCKeepsContentWithSkewedLeaderClock(t *testing.T) {
 		h.PushImage("kept", 6001, 5000)
 		h.PushImage("pinned", 6002, 5000)
 		unfinished := h.Blob([]byte("a layer whose manifest is yet to come"))
-		testfarm.Operate(t, f, imageapi.SetPin, h.Name+":pinned", imageapi.Request{TTLSeconds: (30 * day).Seconds()})
+		testfarm.RunImageCommand(t, f, imageapi.SetPin, h.Name+":pinned",
+			imageapi.Request{TTLSeconds: (30 * day).Seconds()})
 
 		setClock(leader, 365*day)
 		_, _ = leader.Admin().CollectGarbage(t.Context(), false)

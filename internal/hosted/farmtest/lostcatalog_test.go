@@ -69,7 +69,7 @@ func TestCatalogLossBlocksPushesAndKeepsPins(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 3, Agents: 2})
 		pinned := testfarm.PutImage(t, f, 8300, testfarm.Web, "stable", 4000)
-		testfarm.Operate(t, f, imageapi.SetPin, testfarm.WebStable, imageapi.Request{})
+		testfarm.RunImageCommand(t, f, imageapi.SetPin, testfarm.WebStable, imageapi.Request{})
 		testfarm.SetUser(t, f, f.Nodes[0], "alice", "a")
 
 		var backup bytes.Buffer

@@ -27,8 +27,8 @@ func TestCompromisedAgentCannotBypassAuth(t *testing.T) {
 		server := f.Nodes[0]
 		ctx := t.Context()
 		app := testfarm.HostedAt(t, server, "team/app")
-		latest, other := app.Small(5600, "latest"), app.Small(5601, "stable")
-		testfarm.Operate(t, f, imageapi.SetPin, app.Name+":stable", imageapi.Request{})
+		latest, other := app.PushSmallImage(5600, "latest"), app.PushSmallImage(5601, "stable")
+		testfarm.RunImageCommand(t, f, imageapi.SetPin, app.Name+":stable", imageapi.Request{})
 		upload := app.Start()
 
 		testfarm.SetUser(t, f, server, "alice", "a")
@@ -58,7 +58,7 @@ func TestCompromisedAgentCannotBypassAuth(t *testing.T) {
 			{http.MethodHead, v2 + "/blobs/" + layer, nil},
 		} {
 			for creds, want := range map[string]int{"": http.StatusUnauthorized, "bob:b": http.StatusForbidden} {
-				if got := testfarm.PassOn(ctx, target, creds, change.method, change.uri, change.body); got != want {
+				if got := testfarm.RelayRequest(ctx, target, creds, change.method, change.uri, change.body); got != want {
 					t.Errorf("%s %s with credentials %q = %d; want %d", change.method, change.uri, creds, got, want)
 				}
 			}
@@ -75,7 +75,7 @@ func TestCompromisedAgentCannotBypassAuth(t *testing.T) {
 			{"upstream repository", "", http.MethodHead, "/v2/library/app/blobs/" + layer, http.StatusForbidden},
 			{"valid credentials", "alice:a", http.MethodPut, v2 + "/manifests/new", http.StatusCreated},
 		} {
-			if got := testfarm.PassOn(ctx, target, c.creds, c.method, c.uri, latest.Raw); got != c.want {
+			if got := testfarm.RelayRequest(ctx, target, c.creds, c.method, c.uri, latest.Raw); got != c.want {
 				t.Errorf("%s: %s %s = %d; want %d", c.name, c.method, c.uri, got, c.want)
 			}
 		}
@@ -142,7 +142,7 @@ func TestAnonymousWritesDeniedDuringStartup(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 1})
 		server := f.Nodes[0]
 		app := testfarm.HostedAt(t, server, "app")
-		d := app.Small(5602, "latest").Digest
+		d := app.PushSmallImage(5602, "latest").Digest
 		for i := range 100 { // lengthen the Raft log so that replaying it takes longer
 			testfarm.SetUser(t, f, server, fmt.Sprint("user", i%7), "a")
 		}
@@ -156,7 +156,8 @@ func TestAnonymousWritesDeniedDuringStartup(t *testing.T) {
 				return 0
 			}
 			defer func() { _ = target.Close() }()
-			return testfarm.PassOn(t.Context(), target, "", http.MethodDelete, "/v2/"+app.Name+"/manifests/latest", nil)
+			return testfarm.RelayRequest(t.Context(), target, "", http.MethodDelete,
+				"/v2/"+app.Name+"/manifests/latest", nil)
 		}
 
 		for range 3 {

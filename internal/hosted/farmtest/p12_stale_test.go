@@ -21,7 +21,7 @@ func TestAnonymousUploadFailsAfterUserAdded(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 1})
 		server := f.Nodes[0]
 		evil := []byte("evil")
-		testfarm.HostedAt(t, server, "app").Small(5603, "latest")
+		testfarm.HostedAt(t, server, "app").PushSmallImage(5603, "latest")
 
 		stream, err := server.DialAs(f.Attacker()).Relay.Pass(t.Context())
 		if err != nil {
@@ -99,7 +99,7 @@ func TestAnonymousWritesDeniedOnStaleServer(t *testing.T) {
 		leader := f.Nodes[0].Leader()
 		stale := f.Others(leader)[0]
 		app := testfarm.HostedAt(t, stale, "app")
-		d := app.Small(5604, "latest").Digest
+		d := app.PushSmallImage(5604, "latest").Digest
 		target := stale.DialAs(f.Attacker())
 		address := stale.MustStatus().Addresses.Peer
 
@@ -116,7 +116,8 @@ func TestAnonymousWritesDeniedOnStaleServer(t *testing.T) {
 
 		status := make(chan int)
 		go func() {
-			status <- testfarm.PassOn(t.Context(), target, "", http.MethodDelete, "/v2/"+app.Name+"/manifests/latest",
+			status <- testfarm.RelayRequest(t.Context(), target, "", http.MethodDelete,
+				"/v2/"+app.Name+"/manifests/latest",
 				nil)
 		}()
 		time.Sleep(time.Second) // let the server check permissions and start waiting for the leader

@@ -19,7 +19,7 @@ func TestNoQuorumAllowsOnlyPulls(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 4})
 		upstreamImage := testfarm.PutImage(t, f, 4000, "library/going", "on", 300<<10)
 		h := testfarm.HostedAt(t, f.Nodes[0], "quorum/app")
-		m := h.Small(4001, "1")
+		m := h.PushSmallImage(4001, "1")
 		big := h.PushImage("big", 4002, 2*mib+9)
 
 		gone := pushVariant(h, m, "gone", 1).Digest.String()
@@ -133,7 +133,7 @@ func TestNoQuorumStaleTagsExpire(t *testing.T) {
 			c.Hosted.StaleTagTTL = time.Second
 		}})
 		h := testfarm.HostedAt(t, f.Nodes[0], "quorum/app")
-		h.Small(4004, "1")
+		h.PushSmallImage(4004, "1")
 
 		f.Nodes[1].Stop()
 		f.Eventually("the status to report that pulls by tag fail", func() bool {
@@ -147,7 +147,7 @@ func TestNoQuorumPullAfterVoterRestart(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 2})
 		n := f.Nodes[0]
-		testfarm.HostedAt(t, n, "quorum/app").Small(4005, "1")
+		testfarm.HostedAt(t, n, "quorum/app").PushSmallImage(4005, "1")
 
 		f.Nodes[1].Stop()
 		f.Eventually("the catalog to lose its leader", func() bool { return n.MustStatus().Catalog.Leader == "" })

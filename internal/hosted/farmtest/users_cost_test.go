@@ -20,7 +20,7 @@ func TestPushCachesPasswordVerification(t *testing.T) {
 	testfarm.TestAlone(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 1})
 		app := testfarm.HostedAt(t, f.Nodes[1], "team/app")
-		m := app.Small(5700, "latest")
+		m := app.PushSmallImage(5700, "latest")
 
 		var hash []byte
 		hashing := cpuTime(t, func() { hash, _ = bcrypt.GenerateFromPassword([]byte("a"), bcrypt.DefaultCost) })

@@ -67,7 +67,7 @@ func checkNonHostedNames(t *testing.T, f *testfarm.Farm) {
 
 func checkManifestBombs(t *testing.T, f *testfarm.Farm) {
 	h := testfarm.HostedAt(t, f.Nodes[0], "bombs/app")
-	h.Small(3100, "fine")
+	h.PushSmallImage(3100, "fine")
 
 	descriptor := fmt.Sprintf(`{"mediaType":%q,"digest":%q,"size":1}`, testfarm.OctetStream,
 		testfarm.Sum256([]byte("x")))
@@ -108,7 +108,7 @@ func checkManifestBombs(t *testing.T, f *testfarm.Farm) {
 
 func checkSizeLimits(t *testing.T, f *testfarm.Farm) {
 	h := testfarm.HostedAt(t, f.Nodes[1], "large/app")
-	h.Small(3200, "fine")
+	h.PushSmallImage(3200, "fine")
 
 	// The server may close the connection without reading the whole body, so the response can be lost.
 	r := h.Node.Send(t.Context(), http.MethodPut, h.Name+"/manifests/large",

@@ -73,7 +73,7 @@ func benchPush(b *testing.B, block []byte, size int, chunked bool) {
 		}
 		location = pushRequest(b, server.Client(), "PATCH", server.URL+location,
 			&repeatReader{block: block, remaining: size}, length, 202)
-		pushRequest(b, server.Client(), "PUT", registrytest.With(server.URL+location, d), nil, 0, 201)
+		pushRequest(b, server.Client(), "PUT", registrytest.WithDigest(server.URL+location, d), nil, 0, 201)
 		spent += cpuTime() - begin
 
 		b.StopTimer()

@@ -39,7 +39,7 @@ func TestNoQuorumReturns503WithRetryAfter(t *testing.T) {
 		"DELETE tag":   p.Do("DELETE", "/manifests/x", nil),
 		"GET manifest": p.Do("GET", "/manifests/x", nil),
 		"list tags":    p.Do("GET", "/tags/list", nil),
-		"PUT blob":     p.Do("PUT", registrytest.With(location, d), nil),
+		"PUT blob":     p.Do("PUT", registrytest.WithDigest(location, d), nil),
 	} {
 		registrytest.WantError(t, what, got, 503, "UNAVAILABLE")
 		if got.Header.Get("Retry-After") != "5" || !strings.Contains(got.Body, "quorum") {
@@ -78,7 +78,8 @@ func TestUploadResumesAfterDiskFull(t *testing.T) {
 	if last < 512<<10-1 {
 		t.Fatalf("upload has %d bytes after the disk filled up; want at least the acknowledged 512 KiB", last+1)
 	}
-	p.Created(p.Want(201, "PUT", registrytest.With(location, d), bytes.NewReader(data[last+1:])), d, data)
+	p.CheckBlobCreated(p.Want(201, "PUT", registrytest.WithDigest(location, d), bytes.NewReader(data[last+1:])), d,
+		data)
 
 	limited := registrytest.NewHosted(t, func(c *blobstore.Config) {
 		c.MaxBlobSize = 1000
@@ -129,7 +130,7 @@ func TestUploadSurvivesRestart(t *testing.T) {
 	if got := p.Want(204, "GET", location, nil).Header.Get("Range"); got != fmt.Sprintf("0-%d", 2<<20-1) {
 		t.Errorf("Range after restart = %s; want 0-%d", got, 2<<20-1)
 	}
-	p.Created(p.Want(201, "PUT", registrytest.With(location, d), bytes.NewReader(data[2<<20:])), d, data)
+	p.CheckBlobCreated(p.Want(201, "PUT", registrytest.WithDigest(location, d), bytes.NewReader(data[2<<20:])), d, data)
 }
 
 // writeRequestHeader writes an HTTP request header with the given Content-Length to conn. It does not send a body.
@@ -186,7 +187,7 @@ func TestUploadResumesOnNewConnection(t *testing.T) {
 		}
 
 		p.Want(202, "PATCH", location, bytes.NewReader(data[600:]), "Content-Range", "600-999")
-		p.Created(p.Want(201, "PUT", registrytest.With(location, d), nil), d, data)
+		p.CheckBlobCreated(p.Want(201, "PUT", registrytest.WithDigest(location, d), nil), d, data)
 	}
 }
 
@@ -419,7 +420,8 @@ func TestUploadCommitTimeout(t *testing.T) {
 			}()
 
 			data := []byte("some bytes")
-			writeRequestHeader(t, conn, "PUT", registrytest.With(location, oci.FromBytes(oci.SHA256, data)), len(data))
+			writeRequestHeader(t, conn, "PUT", registrytest.WithDigest(location, oci.FromBytes(oci.SHA256, data)),
+				len(data))
 			if _, err := conn.Write(data); err != nil {
 				t.Fatal(err)
 			}
@@ -441,12 +443,12 @@ func FuzzPush(f *testing.F) {
 	store := registrytest.NewHosted(f, nil)
 	handler := registrytest.NewHostedHandler(f, registrytest.HostedConfig(), store)
 	for _, target := range []string{
-		"/v2/farm.internal/a/blobs/uploads/", "/v2/farm.internal/a/blobs/uploads/?digest=" + registrytest.Unknown,
-		"/v2/farm.internal/a/blobs/uploads/?mount=" + registrytest.Unknown + "&from=x",
+		"/v2/farm.internal/a/blobs/uploads/", "/v2/farm.internal/a/blobs/uploads/?digest=" + registrytest.UnknownDigest,
+		"/v2/farm.internal/a/blobs/uploads/?mount=" + registrytest.UnknownDigest + "&from=x",
 		"/v2/a/blobs/uploads/?ns=farm.internal&digest-algorithm=sha512",
-		"/v2/farm.internal/a/blobs/uploads/aaaaaaaaaaaaaaaaaaaaaaaaaa?digest=" + registrytest.Unknown,
-		"/v2/farm.internal/a/manifests/x", "/v2/farm.internal/a/manifests/" + registrytest.Unknown + "?tag=a&tag=b",
-		"/v2/farm.internal/a/blobs/" + registrytest.Unknown, "/v2/_catalog?n=1",
+		"/v2/farm.internal/a/blobs/uploads/aaaaaaaaaaaaaaaaaaaaaaaaaa?digest=" + registrytest.UnknownDigest,
+		"/v2/farm.internal/a/manifests/x", "/v2/farm.internal/a/manifests/" + registrytest.UnknownDigest + "?tag=a&tag=b",
+		"/v2/farm.internal/a/blobs/" + registrytest.UnknownDigest, "/v2/_catalog?n=1",
 	} {
 		for _, method := range []string{"POST", "PATCH", "PUT", "DELETE", "GET"} {
 			f.Add(method, target, "0-1", oci.MediaTypeOCIManifest, []byte(`{"schemaVersion":2,"config":{}}`))

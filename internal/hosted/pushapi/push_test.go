@@ -40,15 +40,15 @@ func testUploadMethods(t *testing.T, algorithm string, size int) {
 	}
 
 	data, d := newBlob()
-	p.Created(p.Want(201, "POST", "/blobs/uploads/?digest="+d.String(), bytes.NewReader(data), "Content-Type",
+	p.CheckBlobCreated(p.Want(201, "POST", "/blobs/uploads/?digest="+d.String(), bytes.NewReader(data), "Content-Type",
 		"application/octet-stream"), d, data)
 
 	data, d = newBlob()
-	p.Created(p.Want(201, "PUT", registrytest.With(p.Start(), d), bytes.NewReader(data)), d, data)
+	p.CheckBlobCreated(p.Want(201, "PUT", registrytest.WithDigest(p.Start(), d), bytes.NewReader(data)), d, data)
 
 	data, d = newBlob()
 	begun := p.Want(202, "POST", "/blobs/uploads/?digest-algorithm="+algorithm, nil).Header.Get("Location")
-	p.Created(p.Want(201, "PUT", registrytest.With(begun, d), bytes.NewReader(data)), d, data)
+	p.CheckBlobCreated(p.Want(201, "PUT", registrytest.WithDigest(begun, d), bytes.NewReader(data)), d, data)
 
 	// Stream the blob without a Content-Length header.
 	data, d = newBlob()
@@ -56,14 +56,14 @@ func testUploadMethods(t *testing.T, algorithm string, size int) {
 	if want := "0-" + strconv.Itoa(max(0, size-1)); sent.Header.Get("Range") != want {
 		t.Errorf("streamed PATCH: Range = %q; want %q", sent.Header.Get("Range"), want)
 	}
-	p.Created(p.Want(201, "PUT", registrytest.With(sent.Header.Get("Location"), d), nil), d, data)
+	p.CheckBlobCreated(p.Want(201, "PUT", registrytest.WithDigest(sent.Header.Get("Location"), d), nil), d, data)
 
 	if size < 3 {
 		return
 	}
 	for _, lastByPut := range []bool{false, true} {
 		data, d = newBlob()
-		p.Created(p.Chunked(data, d, lastByPut), d, data)
+		p.CheckBlobCreated(p.Chunked(data, d, lastByPut), d, data)
 	}
 }
 
@@ -99,7 +99,7 @@ func TestUploadRejectsOutOfOrderChunk(t *testing.T) {
 		}
 
 		registrytest.WantError(t, "PUT "+out,
-			p.Do("PUT", registrytest.With(location, d), bytes.NewReader(data[first:min(300, first+100)]),
+			p.Do("PUT", registrytest.WithDigest(location, d), bytes.NewReader(data[first:min(300, first+100)]),
 				"Content-Range", out), 416, "BLOB_UPLOAD_INVALID")
 	}
 
@@ -120,7 +120,8 @@ func TestUploadRejectsOutOfOrderChunk(t *testing.T) {
 			400, code)
 	}
 
-	p.Created(p.Want(201, "PUT", registrytest.With(location, d), bytes.NewReader(data[100:]), "Content-Range",
+	p.CheckBlobCreated(p.Want(201, "PUT", registrytest.WithDigest(location, d), bytes.NewReader(data[100:]),
+		"Content-Range",
 		"bytes 100-299/300"),
 		d, data)
 	registrytest.WantError(t, "GET completed upload", p.Do("GET", location, nil), 404, "BLOB_UPLOAD_UNKNOWN")
@@ -137,17 +138,17 @@ func TestUploadRejectsWrongDigest(t *testing.T) {
 			"DIGEST_INVALID")
 
 		location := p.Start()
-		registrytest.WantError(t, "PUT", p.Do("PUT", registrytest.With(location, d), bytes.NewReader(bad)), 400,
+		registrytest.WantError(t, "PUT", p.Do("PUT", registrytest.WithDigest(location, d), bytes.NewReader(bad)), 400,
 			"DIGEST_INVALID")
-		registrytest.WantError(t, "PUT again", p.Do("PUT", registrytest.With(location, d), nil), 404,
+		registrytest.WantError(t, "PUT again", p.Do("PUT", registrytest.WithDigest(location, d), nil), 404,
 			"BLOB_UPLOAD_UNKNOWN")
 
 		location = p.Want(202, "PATCH", p.Start(), bytes.NewReader(bad)).Header.Get("Location")
-		registrytest.WantError(t, "PATCH and PUT", p.Do("PUT", registrytest.With(location, d), nil), 400,
+		registrytest.WantError(t, "PATCH and PUT", p.Do("PUT", registrytest.WithDigest(location, d), nil), 400,
 			"DIGEST_INVALID")
 
-		p.UnknownBlob(d)
-		p.UnknownBlob(oci.FromBytes(algorithm, bad))
+		p.CheckBlobMissing(d)
+		p.CheckBlobMissing(oci.FromBytes(algorithm, bad))
 	}
 
 	registrytest.WantError(t, "missing digest", p.Do("PUT", p.Start(), bytes.NewReader(data)), 400, "DIGEST_INVALID")
@@ -186,7 +187,7 @@ func TestBlobMount(t *testing.T) {
 	other := registrytest.Pusher{T: t, Server: p.Server, Repo: registrytest.HostedPrefix + "/other"}
 	data := randomBytes(700)
 	d := other.Blob(data).Digest
-	p.UnknownBlob(d)
+	p.CheckBlobMissing(d)
 
 	for _, query := range []string{
 		"&from=" + registrytest.HostedPrefix + "/none", "&from=x..y", "&from=library/nginx",
@@ -195,20 +196,21 @@ func TestBlobMount(t *testing.T) {
 		got := p.Want(202, "POST", "/blobs/uploads/?mount="+d.String()+query, nil)
 		p.Want(204, "DELETE", got.Header.Get("Location"), nil)
 	}
-	p.UnknownBlob(d)
+	p.CheckBlobMissing(d)
 
-	p.Created(p.Want(201, "POST", "/blobs/uploads/?mount="+d.String()+"&from="+other.Repo, nil), d, data)
+	p.CheckBlobCreated(p.Want(201, "POST", "/blobs/uploads/?mount="+d.String()+"&from="+other.Repo, nil), d, data)
 	p.Want(202, "DELETE", "/blobs/"+d.String(), nil)
-	p.UnknownBlob(d)
+	p.CheckBlobMissing(d)
 	other.Want(200, "GET", "/blobs/"+d.String(), nil) // the source repository still contains the blob
 
-	p.Created(p.Want(201, "POST", "/blobs/uploads/?mount="+d.String()+"&from="+other.Repo+"&origin=x", nil), d, data)
+	p.CheckBlobCreated(p.Want(201, "POST", "/blobs/uploads/?mount="+d.String()+"&from="+other.Repo+"&origin=x", nil),
+		d, data)
 	third := registrytest.Pusher{T: t, Server: p.Server, Repo: registrytest.HostedPrefix + "/third"}
-	third.Created(third.Want(201, "POST", "/blobs/uploads/?mount="+d.String(), nil), d, data)
+	third.CheckBlobCreated(third.Want(201, "POST", "/blobs/uploads/?mount="+d.String(), nil), d, data)
 
 	missing := oci.FromBytes(oci.SHA256, randomBytes(3))
 	location := third.Want(202, "POST", "/blobs/uploads/?mount="+missing.String(), nil).Header.Get("Location")
-	third.Created(third.Want(201, "PUT", registrytest.With(location, d), bytes.NewReader(data)), d, data)
+	third.CheckBlobCreated(third.Want(201, "PUT", registrytest.WithDigest(location, d), bytes.NewReader(data)), d, data)
 }
 
 func TestPushRequiresHostedRepository(t *testing.T) {
@@ -220,7 +222,7 @@ func TestPushRequiresHostedRepository(t *testing.T) {
 		"POST /v2/quay.io/team/app/blobs/uploads/",
 		"POST /v2/unknown.example.com/x/blobs/uploads/", "POST /v2/team/app/blobs/uploads/?ns=quay.io",
 		"PATCH /v2/library/app/blobs/uploads/aaaaaaaaaaaaaaaaaaaaaaaaaa", "PUT /v2/library/app/manifests/1",
-		"DELETE /v2/library/app/manifests/1", "DELETE /v2/library/app/blobs/" + registrytest.Unknown,
+		"DELETE /v2/library/app/manifests/1", "DELETE /v2/library/app/blobs/" + registrytest.UnknownDigest,
 	} {
 		method, path, _ := strings.Cut(request, " ")
 		got := p.Do(method, path, strings.NewReader("x"))
@@ -234,7 +236,7 @@ func TestPushRequiresHostedRepository(t *testing.T) {
 		"PUT /v2/":                           404,
 		"POST /v2/x":                         404,
 		"POST /v2/farm.internal/a/tags/list": 405,
-		"PUT /v2/farm.internal/a/blobs/" + registrytest.Unknown:             405,
+		"PUT /v2/farm.internal/a/blobs/" + registrytest.UnknownDigest:       405,
 		"POST /v2/farm.internal/a/blobs/uploads/aaaaaaaaaaaaaaaaaaaaaaaaaa": 405,
 		"POST /v2/farm.internal/../x/blobs/uploads/":                        400,
 		"POST /v2/farm.internal/A/blobs/uploads/":                           400,
@@ -267,7 +269,7 @@ func TestPushWithNamespaceParameter(t *testing.T) {
 	}
 
 	location = p.Want(202, "PATCH", location, bytes.NewReader(data)).Header.Get("Location")
-	p.Created(p.Want(201, "PUT", registrytest.With(location, d), nil), d, data)
+	p.CheckBlobCreated(p.Want(201, "PUT", registrytest.WithDigest(location, d), nil), d, data)
 	other := registrytest.Pusher{T: t, Server: p.Server, Repo: registrytest.HostedPrefix + "/team/app"}
 	other.Want(200, "GET", "/blobs/"+d.String(), nil)
 }

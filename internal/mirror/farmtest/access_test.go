@@ -156,7 +156,7 @@ func TestNewlyPrivateRepoServesOnlyOldContent(t *testing.T) {
 		for _, object := range old {
 			m.Want(http.StatusOK, "", object, m.Server)
 		}
-		testfarm.Operate(m.T, m.Farm, imageapi.SetPin, testfarm.SecretRepo+":pinned", imageapi.Request{})
+		testfarm.RunImageCommand(m.T, m.Farm, imageapi.SetPin, testfarm.SecretRepo+":pinned", imageapi.Request{})
 
 		m.restrict("alice", testfarm.FarmUser)
 		added := []string{m.Push("latest", "new"), m.PushBlob("new")}

@@ -149,9 +149,9 @@ func TestAgentFollowsPinsAndListsImages(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 1})
 		agent := f.Nodes[1]
 		pinned := testfarm.PutImage(t, f, 6420, testfarm.Web, "stable", 3000)
-		testfarm.HostedAt(t, f.Nodes[0], "other/app").Small(6421, "1")
+		testfarm.HostedAt(t, f.Nodes[0], "other/app").PushSmallImage(6421, "1")
 
-		failed := testfarm.Operate(t, f, imageapi.SetPin, testfarm.WebStable, imageapi.Request{}).Failed
+		failed := testfarm.RunImageCommand(t, f, imageapi.SetPin, testfarm.WebStable, imageapi.Request{}).Failed
 		if len(failed) > 0 {
 			t.Errorf("SetPin failed on %+v; want no failures", failed)
 		}
@@ -172,7 +172,7 @@ func TestAgentDetectsServerOutageWhileIdle(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 1})
 		agent := f.Nodes[1]
 		testfarm.PutImage(t, f, 6430, testfarm.Web, "stable", 3000)
-		testfarm.Operate(t, f, imageapi.SetPin, testfarm.WebStable, imageapi.Request{})
+		testfarm.RunImageCommand(t, f, imageapi.SetPin, testfarm.WebStable, imageapi.Request{})
 
 		f.Eventually("the agent to stop polling the catalog", func() bool {
 			const reads = "p2pd_catalog_request_seconds_count"
@@ -196,12 +196,12 @@ func TestAgentsRelayFarmWideQueries(t *testing.T) {
 		testfarm.PutImage(t, f, 6440, testfarm.Web, "stable", 3000)
 
 		q := imageapi.Request{TTLSeconds: 600, MinHostsPercent: 100}
-		name := testfarm.Operate(t, f, imageapi.Warm, testfarm.WebStable, q).Images[0].Name.String()
+		name := testfarm.RunImageCommand(t, f, imageapi.Warm, testfarm.WebStable, q).Images[0].Name.String()
 		f.Eventually("all hosts to become ready", func() bool {
-			return testfarm.Operate(t, f, imageapi.Progress, name, q).Ready() == 5
+			return testfarm.RunImageCommand(t, f, imageapi.Progress, name, q).Ready() == 5
 		})
 
-		r := testfarm.Operate(t, f, imageapi.Inspect, testfarm.WebStable, imageapi.Request{})
+		r := testfarm.RunImageCommand(t, f, imageapi.Inspect, testfarm.WebStable, imageapi.Request{})
 		if len(r.Images[0].Hosts) != 5 {
 			t.Errorf("Inspect returned hosts %v; want all 5", r.Images[0].Hosts)
 		}

@@ -120,7 +120,7 @@ func TestAttestationRetainedByPinAndKeep(t *testing.T) {
 				a := pushAttested(t, f)
 
 				testfarm.NoError(t, testfarm.PullImage(t.Context(), f.Nodes[0], testfarm.Web, "stable"))
-				testfarm.Operate(t, f, command, testfarm.WebStable, imageapi.Request{})
+				testfarm.RunImageCommand(t, f, command, testfarm.WebStable, imageapi.Request{})
 				time.Sleep(2 * time.Minute) // let the background layer downloads finish
 
 				f.Nodes[0].Restart()
@@ -166,7 +166,7 @@ func TestAttestationDownloadIsRetried(t *testing.T) {
 		})
 
 		testfarm.WarmAll(t, f, testfarm.WebStable, testfarm.Hour)
-		if r := testfarm.Operate(t, f, imageapi.SetPin, testfarm.WebStable, imageapi.Request{}); len(r.Failed) > 0 {
+		if r := testfarm.RunImageCommand(t, f, imageapi.SetPin, testfarm.WebStable, imageapi.Request{}); len(r.Failed) > 0 {
 			t.Errorf("SetPin failed on %+v; want no failures", r.Failed)
 		}
 
@@ -191,7 +191,8 @@ func TestAttestationAloneDoesNotCountAsImage(t *testing.T) {
 		testfarm.NoError(t, testfarm.PullImage(t.Context(), f.Nodes[0], testfarm.Web, a.attestation.Digest.String()))
 		testfarm.AwaitBlobs(f, f.Nodes[0], a.attestation)
 
-		hosts := testfarm.Operate(t, f, imageapi.Inspect, testfarm.WebStable, imageapi.Request{}).Images[0].Hosts
+		hosts := testfarm.RunImageCommand(t, f, imageapi.Inspect, testfarm.WebStable,
+			imageapi.Request{}).Images[0].Hosts
 		if len(hosts) > 0 {
 			t.Errorf("hosts with the image = %v; want none", hosts)
 		}

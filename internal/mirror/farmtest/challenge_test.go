@@ -73,7 +73,7 @@ func TestChallengeNotEnabledByPrivatePin(t *testing.T) {
 
 		for i, repo := range []string{testfarm.OpenRepo, "shared/app", testfarm.SecretRepo} {
 			testfarm.PutImage(t, f, uint64(2701+i), repo, "1", 2048)
-			got := testfarm.Operate(t, f, imageapi.SetPin, repo+":1", imageapi.Request{}).Images[0]
+			got := testfarm.RunImageCommand(t, f, imageapi.SetPin, repo+":1", imageapi.Request{}).Images[0]
 			if want := repo == testfarm.SecretRepo; got.Private != want || got.Bearer {
 				t.Errorf("SetPin(%s) = %+v; want Private=%t, Bearer=false", repo, got, want)
 			}
@@ -82,8 +82,8 @@ func TestChallengeNotEnabledByPrivatePin(t *testing.T) {
 		wantChallenge(t, "by default", f.Nodes[0], false)
 		wantChallenge(t, "with mirror_auth bearer", f.Nodes[1], true)
 
-		slices.Reverse(f.Nodes) // Operate sends its command to the first node
-		got := testfarm.Operate(t, f, imageapi.SetPin, testfarm.SecretRepo+":1", imageapi.Request{}).Images[0]
+		slices.Reverse(f.Nodes) // RunImageCommand sends its request to the first node
+		got := testfarm.RunImageCommand(t, f, imageapi.SetPin, testfarm.SecretRepo+":1", imageapi.Request{}).Images[0]
 		if !got.Bearer {
 			t.Errorf("SetPin with mirror_auth bearer = %+v; want Bearer=true", got)
 		}

@@ -100,13 +100,13 @@ func TestAgentCannotChoosePinnedDigest(t *testing.T) {
 			testfarm.WebStable:     served.Digest.String(),
 			testfarm.Web + ":next": unknown.Digest.String(),
 		} {
-			pins := testfarm.Operate(t, a.Farm, imageapi.SetPin, name, imageapi.Request{}).Pins
+			pins := testfarm.RunImageCommand(t, a.Farm, imageapi.SetPin, name, imageapi.Request{}).Pins
 			if len(pins) != 1 || pins[0].Name.Digest.String() != want {
 				t.Errorf("SetPin(%s) = %+v; want one pin with digest %s", name, pins, want)
 			}
 		}
 
-		for _, i := range testfarm.Operate(t, a.Farm, imageapi.List, testfarm.WebStable,
+		for _, i := range testfarm.RunImageCommand(t, a.Farm, imageapi.List, testfarm.WebStable,
 			imageapi.Request{Kind: imageapi.Cached}).Images {
 			if i.Name.Digest.String() == a.Forged.Digest && i.Name.Tag != "" {
 				t.Errorf("List includes %s; want no tag for the forged manifest", i.Name)

@@ -112,7 +112,7 @@ func TestAuthenticatedRetryCountsAsOnePull(t *testing.T) {
 		secret := testfarm.PutImage(t, f, 4402, testfarm.SecretRepo, "1", 2048)
 
 		// Pin the tag, so that a pull that is recorded as denied raises an alarm.
-		testfarm.Operate(t, f, imageapi.SetPin, testfarm.SecretRepo+":1", imageapi.Request{})
+		testfarm.RunImageCommand(t, f, imageapi.SetPin, testfarm.SecretRepo+":1", imageapi.Request{})
 
 		head := step{http.MethodHead, "/manifests/1", false}
 		get := step{http.MethodGet, "/manifests/1", false}

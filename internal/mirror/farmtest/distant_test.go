@@ -60,7 +60,7 @@ func TestDistantUpstreamNeedsFewRoundTrips(t *testing.T) {
 		n := f.Agents()[0]
 		start := time.Now()
 		testfarm.GetManifest(t, n, testfarm.AppRepo+"/manifests/1")
-		testfarm.ManifestAt(t, n, testfarm.AppRepo, i)
+		testfarm.WantManifest(t, n, testfarm.AppRepo, i)
 		if got := f.Hub.Stats(); got.TokenRequests != 1 || got.ManifestGets != 2 {
 			t.Errorf("resolving the image took %d tokens and %d manifest downloads; want 1 and 2",
 				got.TokenRequests, got.ManifestGets)
@@ -154,7 +154,7 @@ func TestPrefetchTriggersForSmallLayers(t *testing.T) {
 				rest := &images.Image{Layers: i.Layers[1:]}
 				testfarm.SlowDown(f, oci.MustDigest(first), 40*kB) // marks the upstream as slow
 
-				testfarm.ManifestAt(t, n, testfarm.AppRepo, i)
+				testfarm.WantManifest(t, n, testfarm.AppRepo, i)
 				if c.hasConfig {
 					testfarm.NoError(t, n.Pull(t.Context(), testfarm.AppRepo, i.Config.Digest))
 				}
@@ -183,7 +183,7 @@ func TestPrefetchDoesNotSaturateSlowLink(t *testing.T) {
 		i := testfarm.PutImage(t, f, 1, testfarm.AppRepo, "1", slices.Repeat([]int64{250 << 10}, 19)...)
 		n := f.Agents()[0]
 
-		testfarm.ManifestAt(t, n, testfarm.AppRepo, i)
+		testfarm.WantManifest(t, n, testfarm.AppRepo, i)
 		testfarm.NoError(t, n.Pull(t.Context(), testfarm.AppRepo, i.Config.Digest))
 		longest, err := pullLayers(t, n, i.Layers)
 		testfarm.NoError(t, err)
@@ -210,7 +210,7 @@ func TestPrefetchDoesNotFloodFailingCDN(t *testing.T) {
 				i := testfarm.PutImage(t, f, 1, testfarm.AppRepo, "1", slices.Repeat([]int64{3 * kB}, 19)...)
 				n := f.Agents()[0]
 
-				testfarm.ManifestAt(t, n, testfarm.AppRepo, i)
+				testfarm.WantManifest(t, n, testfarm.AppRepo, i)
 				if c.hasConfig {
 					testfarm.NoError(t, n.Pull(t.Context(), testfarm.AppRepo, i.Config.Digest))
 				}

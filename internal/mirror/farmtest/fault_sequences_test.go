@@ -184,12 +184,12 @@ func TestRemoveKeepsBlobSharedWithPinnedImage(t *testing.T) {
 		sharedBlob := m.PushBlob("{}")
 		m.Want(200, "", "manifests/v2", m.Nodes...)
 		m.Want(200, "", sharedBlob, m.Nodes...)
-		testfarm.Operate(m.T, m.Farm, imageapi.SetPin, testfarm.SecretRepo+":v2", imageapi.Request{})
+		testfarm.RunImageCommand(m.T, m.Farm, imageapi.SetPin, testfarm.SecretRepo+":v2", imageapi.Request{})
 
 		m.failUpstream(404)
 		time.Sleep(2 * time.Second)
 
-		testfarm.Operate(m.T, m.Farm, imageapi.Remove, testfarm.SecretRepo+":latest", imageapi.Request{})
+		testfarm.RunImageCommand(m.T, m.Farm, imageapi.Remove, testfarm.SecretRepo+":latest", imageapi.Request{})
 		time.Sleep(10 * time.Second)
 		m.Want(200, "", sharedBlob, m.Nodes...)
 	})

@@ -14,7 +14,7 @@ import (
 func (m mirrorFarm) keepLatest() string {
 	m.T.Helper()
 	manifest := m.publish(m.Nodes...)
-	testfarm.Operate(m.T, m.Farm, imageapi.SetKeep, testfarm.SecretRepo+":latest", imageapi.Request{})
+	testfarm.RunImageCommand(m.T, m.Farm, imageapi.SetKeep, testfarm.SecretRepo+":latest", imageapi.Request{})
 	time.Sleep(testfarm.MirrorTagTTL)
 	m.wantLatest(manifest, "", m.Nodes...)
 	return manifest
@@ -87,7 +87,7 @@ func TestKeptTagHidesPrivateDigestDuringOutage(t *testing.T) {
 		m.restrict(testfarm.FarmUser)
 		private := m.moveKeptTag()
 
-		keeps := testfarm.Operate(m.T, m.Farm, imageapi.List, "", imageapi.Request{}).KeepRules
+		keeps := testfarm.RunImageCommand(m.T, m.Farm, imageapi.List, "", imageapi.Request{}).KeepRules
 		if len(keeps) != 1 || "manifests/"+keeps[0].Digest.String() != private {
 			m.T.Fatalf("keep rules = %+v; want one rule for %s", keeps, private)
 		}

@@ -144,8 +144,8 @@ func fillFarm(t *testing.T, f *testfarm.Farm, n *testfarm.Node) map[string]*imag
 		}
 	}
 
-	testfarm.Operate(t, f, imageapi.SetKeep, "team/kept:1", imageapi.Request{})
-	testfarm.Operate(t, f, imageapi.SetPin, "team/pinned:1", imageapi.Request{})
+	testfarm.RunImageCommand(t, f, imageapi.SetKeep, "team/kept:1", imageapi.Request{})
+	testfarm.RunImageCommand(t, f, imageapi.SetPin, "team/pinned:1", imageapi.Request{})
 	all["team/imported"] = testfarm.RandomImage(t, 4610, "amd64")
 	testfarm.ImportInto(t, f, testfarm.LayoutOf(t, all["team/imported"], "team/imported:1").Tar(t), imageapi.Import{})
 	return all
@@ -237,7 +237,7 @@ func TestDeletedRepoServedByDigestAndPin(t *testing.T) {
 		first, last := f.Nodes[1], f.Nodes[2]
 		pinned := pushAttested(t, f)
 		other := testfarm.PutImage(t, f, 4630, testfarm.Web, "1", 3000, mib)
-		testfarm.Operate(t, f, imageapi.SetPin, testfarm.WebStable, imageapi.Request{})
+		testfarm.RunImageCommand(t, f, imageapi.SetPin, testfarm.WebStable, imageapi.Request{})
 		pinned.wantPull(t, first, 1)
 		wantImage(t, first, testfarm.Web, other)
 
@@ -255,7 +255,7 @@ func TestDeletedRepoServedByDigestAndPin(t *testing.T) {
 		}
 
 		name := testfarm.Web + "@" + other.Digest.String()
-		testfarm.Operate(t, f, imageapi.SetPin, testfarm.Web+":1@"+other.Digest.String(), imageapi.Request{})
+		testfarm.RunImageCommand(t, f, imageapi.SetPin, testfarm.Web+":1@"+other.Digest.String(), imageapi.Request{})
 		wantImage(t, last, testfarm.Web, other)
 
 		archive, _ := testfarm.ExportFrom(t, f, imageapi.Export{Images: []string{name}})
@@ -263,8 +263,8 @@ func TestDeletedRepoServedByDigestAndPin(t *testing.T) {
 			t.Error("exported archive is missing the image's second layer")
 		}
 
-		testfarm.Operate(t, f, imageapi.Unpin, testfarm.Web+":1", imageapi.Request{})
-		testfarm.Operate(t, f, imageapi.Remove, name, imageapi.Request{})
+		testfarm.RunImageCommand(t, f, imageapi.Unpin, testfarm.Web+":1", imageapi.Request{})
+		testfarm.RunImageCommand(t, f, imageapi.Remove, name, imageapi.Request{})
 		removed := []string{"/manifests/" + other.Digest.String(), "/blobs/" + other.Layers[1].Digest.String()}
 		for _, n := range f.Nodes {
 			for _, path := range removed {
@@ -343,7 +343,7 @@ func TestOutageAllowsPrivatePullWithGrant(t *testing.T) {
 		engine := testfarm.AttachP2pengine(m.T, m.Farm, m.Agent)
 
 		warm := imageapi.Request{TTLSeconds: testfarm.Hour, MinHostsPercent: 100, Engine: true}
-		testfarm.Operate(m.T, m.Farm, imageapi.Warm, testfarm.SecretRepo+":1", warm)
+		testfarm.RunImageCommand(m.T, m.Farm, imageapi.Warm, testfarm.SecretRepo+":1", warm)
 
 		var grant string
 		m.Eventually("p2pengine to receive a pull grant", func() bool {
@@ -444,7 +444,8 @@ func TestRemoveRechecksAccessToSharedLayer(t *testing.T) {
 				m.Push("second", "second")
 				m.Want(http.StatusOK, "alice", "manifests/second", m.Nodes...)
 
-				testfarm.Operate(m.T, m.Farm, imageapi.Remove, testfarm.SecretRepo+":latest", imageapi.Request{})
+				testfarm.RunImageCommand(m.T, m.Farm, imageapi.Remove, testfarm.SecretRepo+":latest",
+					imageapi.Request{})
 				time.Sleep(2 * time.Second)
 
 				if turnsPrivate {

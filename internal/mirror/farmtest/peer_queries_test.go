@@ -118,7 +118,8 @@ func TestPeerQueryCannotEraseCachedTag(t *testing.T) {
 		m.wantLatest(served, "alice", m.Server)
 		end()
 
-		pins := testfarm.Operate(m.T, m.Farm, imageapi.SetPin, testfarm.SecretRepo+":latest", imageapi.Request{}).Pins
+		pins := testfarm.RunImageCommand(m.T, m.Farm, imageapi.SetPin, testfarm.SecretRepo+":latest",
+			imageapi.Request{}).Pins
 		if len(pins) != 1 || pins[0].Name.Digest.String() != path.Base(served) {
 			m.T.Errorf("pins = %+v; want %s", pins, served)
 		}

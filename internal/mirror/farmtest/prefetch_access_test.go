@@ -63,7 +63,7 @@ func TestPrefetchSkipsBlockedLayers(t *testing.T) {
 			testfarm.BlockImage(t, f, layer.Digest.String())
 		}
 
-		testfarm.ManifestAt(t, f.Nodes[0], testfarm.AppRepo, image)
+		testfarm.WantManifest(t, f.Nodes[0], testfarm.AppRepo, image)
 		testfarm.PullAt(t, testfarm.AppRepo, image.Layers[0].Digest, f.Nodes[0])
 		time.Sleep(time.Second)
 

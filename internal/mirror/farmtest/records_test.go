@@ -60,7 +60,7 @@ func TestRecordReplicasArePersistedOnUse(t *testing.T) {
 		m.Hub.Reset()
 		pullAll(t, pulled, others...)
 		pullSkipping(t, m.Farm, skipped, base)
-		testfarm.Operate(t, m.Farm, imageapi.SetPin, pinned.repo+":latest", imageapi.Request{})
+		testfarm.RunImageCommand(t, m.Farm, imageapi.SetPin, pinned.repo+":latest", imageapi.Request{})
 		time.Sleep(replicationDelay)
 		if got := m.Hub.Stats().Blobs; len(got) > 0 {
 			t.Errorf("upstream requests for blobs after the first pull = %+v; want none", got)
@@ -80,7 +80,7 @@ func TestRecordsOnDiskRespectRevocation(t *testing.T) {
 	testsize.Heavy(t)
 	for name, revoke := range map[string]func(mirrorFarm){
 		"removed": func(m mirrorFarm) {
-			testfarm.Operate(m.T, m.Farm, imageapi.Remove, testfarm.SecretRepo+":latest", imageapi.Request{})
+			testfarm.RunImageCommand(m.T, m.Farm, imageapi.Remove, testfarm.SecretRepo+":latest", imageapi.Request{})
 		},
 		"no longer shared": func(m mirrorFarm) {
 			for _, n := range m.Nodes {
@@ -119,8 +119,8 @@ func TestRecordLimitExemptsPinnedAndKeptImages(t *testing.T) {
 		pinned := putRelease(t, m.Farm, "team/pinned", []byte("pinned"))
 		kept := putRelease(t, m.Farm, "team/kept", []byte("kept"))
 
-		testfarm.Operate(t, m.Farm, imageapi.SetPin, pinned.repo+":latest", imageapi.Request{})
-		testfarm.Operate(t, m.Farm, imageapi.SetKeep, kept.repo+":latest", imageapi.Request{})
+		testfarm.RunImageCommand(t, m.Farm, imageapi.SetPin, pinned.repo+":latest", imageapi.Request{})
+		testfarm.RunImageCommand(t, m.Farm, imageapi.SetKeep, kept.repo+":latest", imageapi.Request{})
 		time.Sleep(time.Minute)
 
 		for i := range maxRecords {
@@ -200,7 +200,7 @@ func TestTruncatedListPrefersCachedAndRecentTags(t *testing.T) {
 		})
 		pullTen("team/recent", m.Agent)
 
-		list := testfarm.Operate(m.T, m.Farm, imageapi.List, "", imageapi.Request{Kind: imageapi.Cached})
+		list := testfarm.RunImageCommand(m.T, m.Farm, imageapi.List, "", imageapi.Request{Kind: imageapi.Cached})
 		tagged := 0
 		for _, image := range list.Images {
 			if image.Name.Tag == "latest" {

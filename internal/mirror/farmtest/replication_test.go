@@ -82,7 +82,8 @@ func TestRecordsSurviveRemovalOfOtherVersion(t *testing.T) {
 		time.Sleep(replicationDelay)
 
 		for _, r := range bad {
-			testfarm.Operate(t, m.Farm, imageapi.Remove, r.repo+"@"+r.manifest.Digest.String(), imageapi.Request{})
+			testfarm.RunImageCommand(t, m.Farm, imageapi.Remove, r.repo+"@"+r.manifest.Digest.String(),
+				imageapi.Request{})
 		}
 		time.Sleep(replicationDelay)
 
@@ -99,7 +100,7 @@ func TestRecordReplicasRespectRevocation(t *testing.T) {
 			m.wantAnonymousError(testfarm.MirrorTag, m.Agents()[0])
 		},
 		"removed": func(m mirrorFarm, digest string) {
-			testfarm.Operate(m.T, m.Farm, imageapi.Remove, testfarm.SecretRepo+"@"+digest, imageapi.Request{})
+			testfarm.RunImageCommand(m.T, m.Farm, imageapi.Remove, testfarm.SecretRepo+"@"+digest, imageapi.Request{})
 		},
 		"no longer shared": func(m mirrorFarm, _ string) {
 			for _, n := range m.Nodes {

@@ -20,7 +20,7 @@ func TestPrefetchDoesNotFloodResettingUpstream(t *testing.T) {
 		f := startDistantFarm(t, testfarm.Options{Servers: 1, Agents: 2})
 		image := testfarm.PutImage(t, f, 1, testfarm.AppRepo, "1", slices.Repeat([]int64{3 * kB}, 14)...)
 		for _, n := range f.Nodes {
-			testfarm.ManifestAt(t, n, testfarm.AppRepo, image)
+			testfarm.WantManifest(t, n, testfarm.AppRepo, image)
 		}
 		testfarm.PullAt(t, testfarm.AppRepo, image.Config.Digest, f.Nodes...)
 

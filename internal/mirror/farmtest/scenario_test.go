@@ -221,7 +221,7 @@ func (st *stage) prepareImage() {
 	case "blocked":
 		testfarm.BlockImage(st.t, st.Farm, name)
 	case "pinned":
-		testfarm.Operate(st.t, st.Farm, imageapi.SetPin, name, imageapi.Request{})
+		testfarm.RunImageCommand(st.t, st.Farm, imageapi.SetPin, name, imageapi.Request{})
 		st.current = st.push(subjectRepo, "1")
 	case "polled":
 		st.current = st.push(subjectRepo, "1")

@@ -33,7 +33,7 @@ const mib = 1 << 20
 func imageKinds(t *testing.T, f *testfarm.Farm) map[string]string {
 	t.Helper()
 	kinds := map[string]string{}
-	for _, i := range testfarm.Operate(t, f, imageapi.List, "", imageapi.Request{}).Images {
+	for _, i := range testfarm.RunImageCommand(t, f, imageapi.List, "", imageapi.Request{}).Images {
 		kinds[i.Name.String()] = i.Kind
 	}
 	return kinds
@@ -160,7 +160,8 @@ func TestImportedImageLifecycle(t *testing.T) {
 		testfarm.WarmAll(t, f, testfarm.WebStable, testfarm.Hour)
 		awaitHolders(t, f, secondName, 2)
 		testfarm.WarmAll(t, f, firstName, testfarm.Hour)
-		testfarm.Operate(t, f, imageapi.SetPin, testfarm.WebStable+"@"+first.Digest.String(), imageapi.Request{})
+		testfarm.RunImageCommand(t, f, imageapi.SetPin, testfarm.WebStable+"@"+first.Digest.String(),
+			imageapi.Request{})
 		testfarm.WantStable(t, first, f.Nodes...)
 
 		_, err := f.Nodes[0].Admin().RunImageCommand(t.Context(), imageapi.Remove,
@@ -170,16 +171,16 @@ func TestImportedImageLifecycle(t *testing.T) {
 		}
 
 		backup, _ := testfarm.ExportFrom(t, f, imageapi.Export{Imported: true})
-		testfarm.Operate(t, f, imageapi.Unpin, testfarm.WebStable, imageapi.Request{})
+		testfarm.RunImageCommand(t, f, imageapi.Unpin, testfarm.WebStable, imageapi.Request{})
 		testfarm.WantStable(t, second, f.Nodes...)
-		testfarm.Operate(t, f, imageapi.SetPin, testfarm.WebStable, imageapi.Request{})
+		testfarm.RunImageCommand(t, f, imageapi.SetPin, testfarm.WebStable, imageapi.Request{})
 		testfarm.WantStable(t, second, f.Nodes...)
 
-		testfarm.Operate(t, f, imageapi.Remove, testfarm.WebStable, imageapi.Request{})
+		testfarm.RunImageCommand(t, f, imageapi.Remove, testfarm.WebStable, imageapi.Request{})
 		testfarm.WantStable(t, upstreamImage, f.Nodes...)
 		testfarm.NoError(t, testfarm.PullImage(t.Context(), f.Nodes[1], testfarm.Web, first.Digest.String()))
 
-		testfarm.Operate(t, f, imageapi.Remove, firstName, imageapi.Request{})
+		testfarm.RunImageCommand(t, f, imageapi.Remove, firstName, imageapi.Request{})
 		for name := range imageKinds(t, f) {
 			if strings.HasSuffix(name, first.Digest.String()) || strings.HasSuffix(name, second.Digest.String()) {
 				t.Errorf("image %s is still listed after it was removed", name)
@@ -222,15 +223,15 @@ func TestImportRestoresHostedImages(t *testing.T) {
 
 		f := testfarm.RolloutFarm(t, 2)
 		app = app.At(f.Nodes[1])
-		later := app.Small(9124, "latest")
-		testfarm.Operate(t, f, imageapi.SetPin, app.Name+":latest", imageapi.Request{})
+		later := app.PushSmallImage(9124, "latest")
+		testfarm.RunImageCommand(t, f, imageapi.SetPin, app.Name+":latest", imageapi.Request{})
 		_, err := f.Nodes[0].Admin().ImportImages(t.Context(), imageapi.Import{}, bytes.NewReader(archive))
 		if err == nil || !strings.Contains(err.Error(), "latest (pinned)") ||
 			app.Resolved(signature) != "" || app.Resolved("latest") != later.Digest.String() {
 			t.Errorf("import over a pinned tag = %v; want a conflict error and unchanged tags", err)
 		}
 
-		testfarm.Operate(t, f, imageapi.Unpin, app.Name+":latest", imageapi.Request{})
+		testfarm.RunImageCommand(t, f, imageapi.Unpin, app.Name+":latest", imageapi.Request{})
 		if r := testfarm.ImportInto(t, f, archive, imageapi.Import{Replace: true}); len(r.Pins) > 0 {
 			t.Errorf("import created pins %v; want none", r.Pins)
 		}
@@ -251,12 +252,12 @@ func TestImportTagConflicts(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 1})
 		app := testfarm.HostedAt(t, f.Nodes[0], "team/app")
-		pushed := app.Small(9170, "1")
-		held := app.Small(9171, "held")
-		testfarm.Operate(t, f, imageapi.SetPin, app.Name+":held", imageapi.Request{})
+		pushed := app.PushSmallImage(9170, "1")
+		held := app.PushSmallImage(9171, "held")
+		testfarm.RunImageCommand(t, f, imageapi.SetPin, app.Name+":held", imageapi.Request{})
 		pinned := testfarm.PutImage(t, f, 9172, testfarm.Web, "stable", 2048)
 		cached := testfarm.PutImage(t, f, 9173, testfarm.Web, "other", 2048)
-		testfarm.Operate(t, f, imageapi.SetPin, testfarm.WebStable, imageapi.Request{})
+		testfarm.RunImageCommand(t, f, imageapi.SetPin, testfarm.WebStable, imageapi.Request{})
 		testfarm.NoError(t, testfarm.PullImage(t.Context(), f.Nodes[1], testfarm.Web, "other"))
 
 		next := testfarm.RandomImage(t, 9174, "amd64")
@@ -462,8 +463,8 @@ func TestImportRequiresServerOperator(t *testing.T) {
 		}
 
 		testfarm.ImportInto(t, f, archive, imageapi.Import{})
-		testfarm.HostedAt(t, server, "app").Small(9161, "1")
-		testfarm.HostedAt(t, server, "team/app").Small(9162, "1")
+		testfarm.HostedAt(t, server, "app").PushSmallImage(9161, "1")
+		testfarm.HostedAt(t, server, "team/app").PushSmallImage(9162, "1")
 
 		hidden := oci.ImportPaths + "docker.io/" + testfarm.Web
 		attacker := server.DialAs(f.Attacker())
@@ -473,7 +474,7 @@ func TestImportRequiresServerOperator(t *testing.T) {
 		} {
 			for _, method := range []string{http.MethodPut, http.MethodDelete} {
 				direct := server.Send(ctx, method, uri, bytes.NewReader(i.Raw), "Content-Type", i.MediaType).Status
-				relayed := testfarm.PassOn(ctx, attacker, "", method, "/v2/"+uri, nil)
+				relayed := testfarm.RelayRequest(ctx, attacker, "", method, "/v2/"+uri, nil)
 				if direct/100 != 4 || relayed/100 != 4 {
 					t.Errorf("%s %s = %d directly and %d via a compromised agent; want 4xx for both",
 						method, uri, direct, relayed)

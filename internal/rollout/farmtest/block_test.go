@@ -52,9 +52,9 @@ func TestBlockAppliesToAllNamesAndOperations(t *testing.T) {
 		server := f.Nodes[0]
 		agent := f.Nodes[2]
 		ctx := t.Context()
-		amd := testfarm.ImageAt(t, f, "", 3600, 2048, 4096)
+		amd := testfarm.BuildGzipImage(t, f, "", 3600, 2048, 4096)
 		arm := testfarm.RandomImage(t, 3602, "arm64")
-		sibling := testfarm.ImageAt(t, f, "team/sibling", 3600, 2048)
+		sibling := testfarm.BuildGzipImage(t, f, "team/sibling", 3600, 2048)
 		if sibling.Layers[0].Digest != amd.Layers[0].Digest {
 			t.Fatal("test images have different base layers; want a shared layer")
 		}
@@ -62,7 +62,7 @@ func TestBlockAppliesToAllNamesAndOperations(t *testing.T) {
 		index, err := images.Index(amd, arm)
 		testfarm.NoError(t, err)
 		app := testfarm.HostedAt(t, agent, "team/app")
-		app.Small(3603, "good")
+		app.PushSmallImage(3603, "good")
 		testfarm.NoError(t,
 			errors.Join(index.AddTo(f.Hub, testfarm.Web, "stable"), index.AddTo(f.Hub, "team/copy", "1")))
 		testfarm.NoError(t, agent.Push(ctx, index, app.Name, "1", images.Auth{}))
@@ -124,7 +124,7 @@ func TestBlockAppliesToAllNamesAndOperations(t *testing.T) {
 		wantBlockedError(t, "fast start", err)
 
 		testfarm.PutImage(t, f, 3604, testfarm.Web, "stable", 2048) // move the tag to a new image
-		testfarm.Operate(t, f, imageapi.Unblock, testfarm.WebStable, imageapi.Request{})
+		testfarm.RunImageCommand(t, f, imageapi.Unblock, testfarm.WebStable, imageapi.Request{})
 		for _, n := range f.Nodes {
 			testfarm.NoError(t,
 				errors.Join(testfarm.PullImage(ctx, n, "team/copy", "1"), testfarm.PullImage(ctx, n, app.Name, "1")))
@@ -144,7 +144,7 @@ func TestBlockScopesPlatformsToRepository(t *testing.T) {
 		index, err := images.Index(pause, evil)
 		testfarm.NoError(t, errors.Join(err, index.AddTo(f.Hub, testfarm.Web, "stable"),
 			testfarm.PullImage(ctx, n, testfarm.Web, "stable")))
-		testfarm.Operate(t, f, imageapi.SetPin, "pause:1", imageapi.Request{})
+		testfarm.RunImageCommand(t, f, imageapi.SetPin, "pause:1", imageapi.Request{})
 
 		if r := testfarm.BlockImage(t, f, index.Digest.String()); len(r.Unpinned) > 0 {
 			t.Errorf("block removed pins %v; want none", r.Unpinned)
@@ -152,7 +152,7 @@ func TestBlockScopesPlatformsToRepository(t *testing.T) {
 		testfarm.NoError(t, testfarm.PullImage(ctx, n, "library/pause", "1"))
 		wantBlocked(t, testfarm.Web+"/manifests/"+pause.Digest.String(), n)
 
-		testfarm.Operate(t, f, imageapi.Unblock, pause.Digest.String(), imageapi.Request{})
+		testfarm.RunImageCommand(t, f, imageapi.Unblock, pause.Digest.String(), imageapi.Request{})
 		testfarm.NoError(t, testfarm.PullImage(ctx, n, testfarm.Web, pause.Digest.String()))
 		wantBlocked(t, testfarm.Web+"/manifests/"+evil.Digest.String(), n)
 		wantBlocked(t, testfarm.Web+"/manifests/stable", n)
@@ -173,7 +173,7 @@ func TestBlockSurvivesUpstreamAndServerOutages(t *testing.T) {
 		}
 
 		// The block must remain in effect after this unrelated pin expires.
-		testfarm.Operate(t, f, imageapi.SetPin, testfarm.Web+":good", imageapi.Request{TTLSeconds: 600})
+		testfarm.RunImageCommand(t, f, imageapi.SetPin, testfarm.Web+":good", imageapi.Request{TTLSeconds: 600})
 		deleted := f.Hub.MustFault(hub.Fault{Do: hub.Status, Status: http.StatusNotFound})
 		offline.Stop()
 
@@ -202,51 +202,53 @@ func TestBlockRemovesPinsAndWarmupJobs(t *testing.T) {
 		affected := testfarm.AttachP2pengine(t, f, f.Nodes[1])
 		unaffected := testfarm.AttachP2pengine(t, f, f.Nodes[2])
 		good := testfarm.PutImage(t, f, 3620, testfarm.Web, "stable", 2048)
-		testfarm.Operate(t, f, imageapi.SetPin, testfarm.WebStable, imageapi.Request{})
+		testfarm.RunImageCommand(t, f, imageapi.SetPin, testfarm.WebStable, imageapi.Request{})
 		bad := testfarm.PutImage(t, f, 3621, testfarm.Web, "stable", 2048)
-		testfarm.Operate(t, f, imageapi.Warm, testfarm.WebStable,
+		testfarm.RunImageCommand(t, f, imageapi.Warm, testfarm.WebStable,
 			imageapi.Request{TTLSeconds: testfarm.Hour, Engine: true})
-		testfarm.Operate(t, f, imageapi.SetPin, testfarm.WebStable+"@"+bad.Digest.String(),
+		testfarm.RunImageCommand(t, f, imageapi.SetPin, testfarm.WebStable+"@"+bad.Digest.String(),
 			imageapi.Request{TTLSeconds: testfarm.Hour})
 		f.Eventually("the engine's pull to be scheduled", func() bool {
-			return unaffected.MayPull(testfarm.WebAt(bad))
+			return unaffected.MayPull(testfarm.WebImageRef(bad))
 		})
 
 		index, err := images.Index(bad, testfarm.RandomImage(t, 3622, "arm64"))
 		testfarm.NoError(t, errors.Join(err, index.AddTo(f.Hub, testfarm.Web, "multi")))
-		testfarm.Operate(t, f, imageapi.SetPin, testfarm.Web+":multi", imageapi.Request{})
-		copied := testfarm.WebAt(bad)
+		testfarm.RunImageCommand(t, f, imageapi.SetPin, testfarm.Web+":multi", imageapi.Request{})
+		copied := testfarm.WebImageRef(bad)
 		copied.Repository.Path = "team/copy"
 		affected.Change(func(r *p2pengineapi.Report) { r.Running[copied] = 1 })
-		unaffected.Change(func(r *p2pengineapi.Report) { r.Running[testfarm.WebAt(good)] = 1 })
+		unaffected.Change(func(r *p2pengineapi.Report) { r.Running[testfarm.WebImageRef(good)] = 1 })
 
 		if r := testfarm.BlockImage(t, f, bad.Digest.String()); len(r.Unpinned) != 2 {
 			t.Errorf("block removed pins %v; want the image's pin and the index's pin", r.Unpinned)
 		}
 		f.Eventually("the engine's pull to be cancelled", func() bool {
-			return !unaffected.MayPull(testfarm.WebAt(bad))
+			return !unaffected.MayPull(testfarm.WebImageRef(bad))
 		})
-		if r := testfarm.Operate(t, f, imageapi.List, "", imageapi.Request{}); len(r.Pins) > 0 || len(r.Blocks) != 1 {
+		if r := testfarm.RunImageCommand(t, f, imageapi.List, "", imageapi.Request{}); len(r.Pins) > 0 || len(r.Blocks) != 1 {
 			t.Errorf("list returned pins %v and blocks %v; want no pins and one block", r.Pins, r.Blocks)
 		}
 		wantBlockedError(t, "pinning the index", tryCommand(t, f.Nodes[0], imageapi.SetPin, testfarm.Web+":multi"))
 
 		for _, name := range []string{
-			bad.Digest.String(), testfarm.WebAt(bad).String(), "team/unknown@" + bad.Digest.String(),
+			bad.Digest.String(), testfarm.WebImageRef(bad).String(), "team/unknown@" + bad.Digest.String(),
 		} {
-			r := testfarm.Operate(t, f, imageapi.Inspect, name, imageapi.Request{})
+			r := testfarm.RunImageCommand(t, f, imageapi.Inspect, name, imageapi.Request{})
 			if !slices.Equal(r.RunsOn, []string{f.Nodes[1].ID()}) || len(r.Blocks) != 1 {
 				t.Errorf("inspect %s = %+v; want one block and RunsOn = [%s]", name, r, f.Nodes[1].ID())
 			}
 		}
 
 		// Later deployments and rollbacks skip the blocked digest.
-		testfarm.Operate(t, f, imageapi.Warm, testfarm.WebStable+"@"+good.Digest.String(),
+		testfarm.RunImageCommand(t, f, imageapi.Warm, testfarm.WebStable+"@"+good.Digest.String(),
 			imageapi.Request{TTLSeconds: testfarm.Hour, Hold: true})
 		fixed := testfarm.PutImage(t, f, 3623, testfarm.Web, "stable", 2048)
-		testfarm.Operate(t, f, imageapi.SetPin, testfarm.WebStable+"@"+fixed.Digest.String(), imageapi.Request{})
-		got := testfarm.Operate(t, f, imageapi.Previous, testfarm.WebStable, imageapi.Request{}).Images[0].Name.Digest
-		if got != testfarm.WebAt(good).Digest {
+		testfarm.RunImageCommand(t, f, imageapi.SetPin, testfarm.WebStable+"@"+fixed.Digest.String(),
+			imageapi.Request{})
+		got := testfarm.RunImageCommand(t, f, imageapi.Previous, testfarm.WebStable,
+			imageapi.Request{}).Images[0].Name.Digest
+		if got != testfarm.WebImageRef(good).Digest {
 			t.Errorf("rollback target = %s; want %s", got, good.Digest)
 		}
 	})
@@ -258,7 +260,7 @@ func TestBlockStopsRetainingRunningImage(t *testing.T) {
 		f := testfarm.RolloutFarm(t, 1, func(_ int, c *node.Config) { c.Store.MaxHosted = mib })
 		bad := testfarm.PutImage(t, f, 3630, testfarm.Web, "stable", 2*mib)
 		testfarm.AttachP2pengine(t, f,
-			f.Nodes[0]).Change(func(r *p2pengineapi.Report) { r.Running[testfarm.WebAt(bad)] = 1 })
+			f.Nodes[0]).Change(func(r *p2pengineapi.Report) { r.Running[testfarm.WebImageRef(bad)] = 1 })
 		f.Eventually("the server to report insufficient space for the image", func() bool {
 			return len(f.Nodes[0].MustStatus().ImagesWithoutSpace) == 1
 		})
@@ -312,7 +314,7 @@ func TestBlockIncompleteAboveRepositoryLimit(t *testing.T) {
 				t.Errorf("with %d repositories, the block covers %d and Incomplete = %t; want %d and %t",
 					count, len(b.Repositories), b.Incomplete, limit, want)
 			}
-			testfarm.Operate(t, f, imageapi.Unblock, index.Digest.String(), imageapi.Request{})
+			testfarm.RunImageCommand(t, f, imageapi.Unblock, index.Digest.String(), imageapi.Request{})
 		}
 	})
 }

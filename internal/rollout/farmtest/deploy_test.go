@@ -58,7 +58,7 @@ func TestDeployerLimitedToAllowedRepositories(t *testing.T) {
 		const other = "rival/web:stable"
 		testfarm.PutImage(t, f, 2710, "rival/web", "stable", 2048)
 		want := testfarm.PutImage(t, f, 2710, testfarm.Web, "stable", 2048) // same digest as rival/web
-		testfarm.Operate(t, f, imageapi.SetPin, other, imageapi.Request{})
+		testfarm.RunImageCommand(t, f, imageapi.SetPin, other, imageapi.Request{})
 
 		commands := []imageapi.Command{
 			imageapi.Warm, imageapi.Progress, imageapi.SetPin, imageapi.Inspect, imageapi.Unpin,
@@ -95,7 +95,7 @@ func TestDeployerLimitedToAllowedRepositories(t *testing.T) {
 			wantAdminStatus(t, string(c), err, http.StatusNotFound)
 		}
 
-		testfarm.Operate(t, f, imageapi.SetBlock, other, imageapi.Request{Reason: "malware"})
+		testfarm.RunImageCommand(t, f, imageapi.SetBlock, other, imageapi.Request{Reason: "malware"})
 		byDigest := imageapi.Request{Images: []string{testfarm.Web + "@" + want.Digest.String()}}
 		blocked, err := ci.RunImageCommand(t.Context(), imageapi.Inspect, byDigest)
 		if raw, _ := json.Marshal(blocked); len(blocked.Blocks) != 1 || strings.Contains(string(raw), "rival") {

@@ -30,14 +30,14 @@ func TestWarmLimitsParallelEnginePulls(t *testing.T) {
 			engines = append(engines, testfarm.AttachP2pengine(t, f, n))
 		}
 
-		name := testfarm.WebAt(testfarm.PutImage(t, f, 2700, testfarm.Web, "stable", 2048))
+		name := testfarm.WebImageRef(testfarm.PutImage(t, f, 2700, testfarm.Web, "stable", 2048))
 		q := imageapi.Request{TTLSeconds: testfarm.Hour, MinHostsPercent: 100, Engine: true, Parallel: "50%"}
-		testfarm.Operate(t, f, imageapi.Warm, testfarm.WebStable, q)
+		testfarm.RunImageCommand(t, f, imageapi.Warm, testfarm.WebStable, q)
 
 		for done := range len(engines) {
 			var pulling []*testfarm.ScriptedP2pengine
 			f.Eventually(fmt.Sprint("the next pulls to start after ", done, " hosts finished"), func() bool {
-				r := testfarm.Operate(t, f, imageapi.Progress, name.String(), q)
+				r := testfarm.RunImageCommand(t, f, imageapi.Progress, name.String(), q)
 				pulling = slices.DeleteFunc(slices.Clone(engines), func(e *testfarm.ScriptedP2pengine) bool {
 					return !e.MayPull(name)
 				})
@@ -63,8 +63,8 @@ func TestPinUpdatesEngineTags(t *testing.T) {
 		f := testfarm.RolloutFarm(t, 2)
 		good := testfarm.AttachP2pengine(t, f, f.Nodes[0])
 		full := testfarm.AttachP2pengine(t, f, f.Nodes[1])
-		old := testfarm.WebAt(testfarm.PutImage(t, f, 2710, testfarm.Web, "stable", 2048))
-		next := testfarm.WebAt(testfarm.PutImage(t, f, 2711, testfarm.Web, "stable", 2048))
+		old := testfarm.WebImageRef(testfarm.PutImage(t, f, 2710, testfarm.Web, "stable", 2048))
+		next := testfarm.WebImageRef(testfarm.PutImage(t, f, 2711, testfarm.Web, "stable", 2048))
 		tag := oci.Image{Repository: old.Repository, Tag: "stable"}
 		for _, e := range []*testfarm.ScriptedP2pengine{good, full} {
 			e.Change(func(r *p2pengineapi.Report) {
@@ -72,19 +72,19 @@ func TestPinUpdatesEngineTags(t *testing.T) {
 				r.Running[old] = 1
 			})
 		}
-		testfarm.Operate(t, f, imageapi.SetPin, tag.At(old.Digest).String(), imageapi.Request{})
+		testfarm.RunImageCommand(t, f, imageapi.SetPin, tag.At(old.Digest).String(), imageapi.Request{})
 
 		full.Set(next, p2pengineapi.ImageState{Error: "not enough space"})
 		q := imageapi.Request{TTLSeconds: testfarm.Hour, Engine: true, Parallel: "1", Hold: true}
-		testfarm.Operate(t, f, imageapi.Warm, testfarm.WebStable, q)
+		testfarm.RunImageCommand(t, f, imageapi.Warm, testfarm.WebStable, q)
 		f.Eventually("the healthy host to acquire the pull slot", func() bool { return good.MayPull(next) })
 		good.Set(next, p2pengineapi.ImageState{Present: true})
 		f.Eventually("one host to be ready and the other to report insufficient space", func() bool {
-			r := testfarm.Operate(t, f, imageapi.Progress, next.String(), q)
+			r := testfarm.RunImageCommand(t, f, imageapi.Progress, next.String(), q)
 			return r.Ready() == 1 && strings.Contains(fmt.Sprint(r.Hosts), "not enough space")
 		})
 
-		engines := testfarm.Operate(t, f, imageapi.Inspect, testfarm.WebStable, imageapi.Request{}).Engines
+		engines := testfarm.RunImageCommand(t, f, imageapi.Inspect, testfarm.WebStable, imageapi.Request{}).Engines
 		if len(engines) != 2 {
 			t.Errorf("inspect returned %d engines; want 2", len(engines))
 		}
@@ -94,7 +94,7 @@ func TestPinUpdatesEngineTags(t *testing.T) {
 			}
 		}
 
-		r := testfarm.Operate(t, f, imageapi.SetPin, tag.At(next.Digest).String(), imageapi.Request{})
+		r := testfarm.RunImageCommand(t, f, imageapi.SetPin, tag.At(next.Digest).String(), imageapi.Request{})
 		if len(r.Engines) != 1 ||
 			r.Engines[0].Tags[tag] != next.Digest || len(r.Failed) != 1 || r.Failed[0].ID != f.Nodes[1].ID() {
 			t.Errorf("pin = %+v; want the tag to be updated on the first host and a failure on the second", r)
@@ -103,11 +103,12 @@ func TestPinUpdatesEngineTags(t *testing.T) {
 			t.Errorf("warnings = %s; want one about the engine's tag", got)
 		}
 
-		other := testfarm.WebAt(testfarm.PutImage(t, f, 2712, testfarm.Web, "other", 2048))
-		testfarm.Operate(t, f, imageapi.Warm, other.String(), imageapi.Request{TTLSeconds: testfarm.Hour, Engine: true})
+		other := testfarm.WebImageRef(testfarm.PutImage(t, f, 2712, testfarm.Web, "other", 2048))
+		testfarm.RunImageCommand(t, f, imageapi.Warm, other.String(),
+			imageapi.Request{TTLSeconds: testfarm.Hour, Engine: true})
 		f.Eventually("the failing host to start pulling another image", func() bool { return full.MayPull(other) })
 
-		back := testfarm.Operate(t, f, imageapi.Previous, testfarm.WebStable, imageapi.Request{})
+		back := testfarm.RunImageCommand(t, f, imageapi.Previous, testfarm.WebStable, imageapi.Request{})
 		if back.Images[0].Name.Digest != old.Digest || back.History[0].EngineHosts != "all" {
 			t.Errorf("previous = %+v; want the old digest and EngineHosts = all", back)
 		}
@@ -121,12 +122,12 @@ func TestHoldExpiresWithoutChangingEngineTags(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 3, Agents: 1})
 		engine := testfarm.AttachP2pengine(t, f, f.Nodes[3])
 		old := testfarm.PutImage(t, f, 2715, testfarm.Web, "stable", 2048)
-		engine.Set(testfarm.WebAt(old), p2pengineapi.ImageState{Present: true})
-		testfarm.Operate(t, f, imageapi.Warm, testfarm.WebStable,
+		engine.Set(testfarm.WebImageRef(old), p2pengineapi.ImageState{Present: true})
+		testfarm.RunImageCommand(t, f, imageapi.Warm, testfarm.WebStable,
 			imageapi.Request{TTLSeconds: testfarm.Hour, Engine: true})
 
 		next := testfarm.PutImage(t, f, 2716, testfarm.Web, "stable", 2048)
-		testfarm.Operate(t, f, imageapi.Warm, testfarm.WebStable,
+		testfarm.RunImageCommand(t, f, imageapi.Warm, testfarm.WebStable,
 			imageapi.Request{TTLSeconds: testfarm.Hour, Engine: true, Hold: true})
 		testfarm.WantStable(t, old, f.Nodes...)
 		if got := testfarm.WarningsOf(t, f, adminapi.WarnPin); got != "[]" {
@@ -138,7 +139,7 @@ func TestHoldExpiresWithoutChangingEngineTags(t *testing.T) {
 		f.Remove(killed)
 		time.Sleep(time.Minute)
 		f.Eventually("the temporary pin to expire", func() bool {
-			return len(testfarm.Operate(t, f, imageapi.List, "", imageapi.Request{}).Pins) == 0
+			return len(testfarm.RunImageCommand(t, f, imageapi.List, "", imageapi.Request{}).Pins) == 0
 		})
 		testfarm.WantStable(t, next, f.Nodes...)
 
@@ -166,7 +167,7 @@ func TestEngineMisconfigurationIsReported(t *testing.T) {
 		testfarm.AttachP2pengine(t, f, f.Nodes[1])
 		testfarm.PutImage(t, f, 2720, testfarm.Web, "stable", 2048)
 
-		r := testfarm.Operate(t, f, imageapi.Warm, testfarm.WebStable,
+		r := testfarm.RunImageCommand(t, f, imageapi.Warm, testfarm.WebStable,
 			imageapi.Request{TTLSeconds: testfarm.Hour, MinHostsPercent: 100, Engine: true})
 		if r.Started || !advisesP2pengine(r.Hosts, unconfigured) {
 			t.Errorf("warm = %+v; want a failure that identifies the agent without p2pengine", r)
@@ -175,7 +176,7 @@ func TestEngineMisconfigurationIsReported(t *testing.T) {
 			t.Errorf("exempt hosts = %+v; want only the server without an engine", r.Failed)
 		}
 
-		r = testfarm.Operate(t, f, imageapi.SetPin, testfarm.WebStable, imageapi.Request{})
+		r = testfarm.RunImageCommand(t, f, imageapi.SetPin, testfarm.WebStable, imageapi.Request{})
 		if !slices.ContainsFunc(r.Engines, func(e imageapi.Engine) bool {
 			return e.ID == unconfigured.ID() && e.NoMirror
 		}) {
@@ -207,7 +208,7 @@ func TestWarmIncludesServersWithEngine(t *testing.T) {
 		testfarm.AttachP2pengine(t, f, f.Nodes[0])
 		testfarm.PutImage(t, f, 2721, testfarm.Web, "stable", 2048)
 
-		r := testfarm.Operate(t, f, imageapi.Warm, testfarm.WebStable,
+		r := testfarm.RunImageCommand(t, f, imageapi.Warm, testfarm.WebStable,
 			imageapi.Request{TTLSeconds: testfarm.Hour, MinHostsPercent: 100, Engine: true})
 		if r.Started || !advisesP2pengine(r.Hosts, withDocker) {
 			t.Errorf("warm = %+v; want a failure that identifies the server with Docker", r)
@@ -225,13 +226,13 @@ func TestPinExpiryWarning(t *testing.T) {
 		f.SettleCatalog(f.Nodes...)
 		testfarm.WantStable(t, testfarm.PutImage(t, f, 2730, testfarm.Web, "stable", 2048), f.Nodes...)
 
-		testfarm.Operate(t, f, imageapi.SetPin, testfarm.WebStable, imageapi.Request{TTLSeconds: testfarm.Hour})
+		testfarm.RunImageCommand(t, f, imageapi.SetPin, testfarm.WebStable, imageapi.Request{TTLSeconds: testfarm.Hour})
 		if got := testfarm.WarningsOf(t, f, adminapi.WarnPin); !strings.Contains(got, "expires at") ||
 			!strings.Contains(scrape(), "\np2pd_pin_remaining_seconds 3") {
 			t.Errorf("warnings = %s; want an expiry warning, and p2pd_pin_remaining_seconds near 3600", got)
 		}
 
-		testfarm.Operate(t, f, imageapi.SetPin, testfarm.WebStable, imageapi.Request{})
+		testfarm.RunImageCommand(t, f, imageapi.SetPin, testfarm.WebStable, imageapi.Request{})
 		if got := testfarm.WarningsOf(t, f, adminapi.WarnPin); got != "[]" {
 			t.Errorf("warnings for a permanent pin = %s; want none", got)
 		}
@@ -245,21 +246,21 @@ func TestPinHistoryAndShortDigests(t *testing.T) {
 		var pinned []oci.Digest
 		for seed := range uint64(22) {
 			pinned = append(pinned,
-				testfarm.WebAt(testfarm.PutImage(t, f, 2740+seed, testfarm.Web, "stable", 2048)).Digest)
+				testfarm.WebImageRef(testfarm.PutImage(t, f, 2740+seed, testfarm.Web, "stable", 2048)).Digest)
 			for range 2 {
-				testfarm.Operate(t, f, imageapi.SetPin, testfarm.WebStable+"@"+pinned[seed].String(),
+				testfarm.RunImageCommand(t, f, imageapi.SetPin, testfarm.WebStable+"@"+pinned[seed].String(),
 					imageapi.Request{})
 			}
 		}
 
-		history := testfarm.Operate(t, f, imageapi.History, testfarm.WebStable, imageapi.Request{}).History
+		history := testfarm.RunImageCommand(t, f, imageapi.History, testfarm.WebStable, imageapi.Request{}).History
 		if len(history) != 20 ||
 			history[0].Digest != pinned[21] || !history[0].Current || history[19].Digest != pinned[2] {
 			t.Errorf("history = %+v; want the last 20 digests, starting with the current digest", history)
 		}
 
 		for _, short := range []string{pinned[5].Hex()[:8], pinned[5].String()[:19], pinned[5].Hex()} {
-			got := testfarm.Operate(t, f, imageapi.Inspect, testfarm.Web+"@"+short,
+			got := testfarm.RunImageCommand(t, f, imageapi.Inspect, testfarm.Web+"@"+short,
 				imageapi.Request{}).Images[0].Name.Digest
 			if got != pinned[5] {
 				t.Errorf("inspect @%s = %s; want %s", short, got, pinned[5])
@@ -290,14 +291,14 @@ func TestImagesInUseSurviveUpstreamDeletion(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 3, Agents: 1, Change: change})
 		running := testfarm.PutImage(t, f, 2770, testfarm.Web, "old", mib)
 		pinned := testfarm.PutImage(t, f, 2771, testfarm.Web, "stable", mib)
-		testfarm.Operate(t, f, imageapi.SetPin, testfarm.WebStable, imageapi.Request{})
+		testfarm.RunImageCommand(t, f, imageapi.SetPin, testfarm.WebStable, imageapi.Request{})
 		testfarm.AttachP2pengine(t, f,
-			f.Nodes[3]).Change(func(r *p2pengineapi.Report) { r.Running[testfarm.WebAt(running)] = 2 })
+			f.Nodes[3]).Change(func(r *p2pengineapi.Report) { r.Running[testfarm.WebImageRef(running)] = 2 })
 
 		for _, i := range []*images.Image{running, pinned} {
 			f.Eventually("two servers to store the image", func() bool {
 				r, _ := f.Nodes[0].Admin().RunImageCommand(t.Context(), imageapi.Inspect,
-					imageapi.Request{Images: []string{testfarm.WebAt(i).String()}})
+					imageapi.Request{Images: []string{testfarm.WebImageRef(i).String()}})
 				return len(r.Images) > 0 && len(slices.DeleteFunc(r.Images[0].Hosts, func(id string) bool {
 					return id == f.Nodes[3].ID()
 				})) >= 2
@@ -321,7 +322,7 @@ func TestRunningPrivateImageIsNotFetched(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.PrivateFarm(t, 1, true, nil)
 		secret := testfarm.PutImage(t, f, 2775, testfarm.SecretRepo, "stable", 2048)
-		name := testfarm.WebAt(secret)
+		name := testfarm.WebImageRef(secret)
 		name.Repository.Path = testfarm.SecretRepo
 		testfarm.AttachP2pengine(t, f, f.Nodes[0]).Change(func(r *p2pengineapi.Report) { r.Running[name] = 1 })
 
@@ -339,11 +340,11 @@ func TestPinWarnsWhenImageExceedsHostedLimit(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.RolloutFarm(t, 1, func(_ int, c *node.Config) { c.Store.MaxHosted = 3 * mib })
 		testfarm.PutImage(t, f, 2780, testfarm.Web, "stable", 2*mib)
-		testfarm.Operate(t, f, imageapi.SetPin, testfarm.WebStable, imageapi.Request{})
+		testfarm.RunImageCommand(t, f, imageapi.SetPin, testfarm.WebStable, imageapi.Request{})
 		awaitHolders(t, f, testfarm.WebStable, 1)
 
 		second := testfarm.PutImage(t, f, 2781, testfarm.Web, "other", 2*mib)
-		testfarm.Operate(t, f, imageapi.SetPin, testfarm.Web+":other", imageapi.Request{})
+		testfarm.RunImageCommand(t, f, imageapi.SetPin, testfarm.Web+":other", imageapi.Request{})
 		f.Eventually("a warning that the pinned image exceeds hosted.max_size", func() bool {
 			got := testfarm.WarningsOf(t, f, adminapi.WarnImageSpace)
 			return strings.Contains(got,
@@ -383,7 +384,7 @@ func TestWarmValidatesManifestLayers(t *testing.T) {
 			if _, err := f.Hub.PutManifest(testfarm.Web, "stable", m.MediaType, m.Raw); err != nil {
 				t.Fatal(err)
 			}
-			r := testfarm.Operate(t, f, imageapi.Warm, testfarm.WebStable,
+			r := testfarm.RunImageCommand(t, f, imageapi.Warm, testfarm.WebStable,
 				imageapi.Request{TTLSeconds: testfarm.Hour, MinHostsPercent: 100})
 			if r.Started || !strings.Contains(r.Hosts[0].Error, want) {
 				t.Errorf("warm = %+v; want an error containing %q", r.Hosts, want)
@@ -406,10 +407,11 @@ func TestEngineGrantIsScopedToRepository(t *testing.T) {
 		public := testfarm.PutImage(m.T, m.Farm, 4800, testfarm.Web, "1", 2048)
 		secret := testfarm.PutImage(m.T, m.Farm, 4801, testfarm.SecretRepo, "1", 2048)
 
-		testfarm.Operate(m.T, m.Farm, imageapi.Warm, testfarm.Web+":1", warm)
-		m.Eventually("the engine's pull to be scheduled", func() bool { return engine.MayPull(testfarm.WebAt(public)) })
+		testfarm.RunImageCommand(m.T, m.Farm, imageapi.Warm, testfarm.Web+":1", warm)
+		m.Eventually("the engine's pull to be scheduled",
+			func() bool { return engine.MayPull(testfarm.WebImageRef(public)) })
 		header := append([]string{"User-Agent", p2pengineapi.UserAgent(engine.Grant())}, testfarm.AcceptAll...)
-		testfarm.Operate(m.T, m.Farm, imageapi.Warm, testfarm.SecretRepo+":1", warm)
+		testfarm.RunImageCommand(m.T, m.Farm, imageapi.Warm, testfarm.SecretRepo+":1", warm)
 
 		own := testfarm.StatusOf(m.T, m.Agent, http.MethodGet, testfarm.Web+"/manifests/"+public.Digest.String(),
 			header...)

@@ -19,14 +19,14 @@ func awaitKept(t *testing.T, f *testfarm.Farm, want *images.Image) {
 	time.Sleep(time.Minute) // wait for the leader to poll the upstream
 	f.Eventually("all hosts to store "+want.Digest.String(), func() bool {
 		kept := keptImages(t, f)
-		return len(kept) == 1 && kept[0].Name.Digest == testfarm.WebAt(want).Digest &&
+		return len(kept) == 1 && kept[0].Name.Digest == testfarm.WebImageRef(want).Digest &&
 			len(kept[0].Hosts) == len(f.Nodes)
 	})
 }
 
 func keptImages(t *testing.T, f *testfarm.Farm) (kept []imageapi.Image) {
 	t.Helper()
-	for _, i := range testfarm.Operate(t, f, imageapi.List, "", imageapi.Request{}).Images {
+	for _, i := range testfarm.RunImageCommand(t, f, imageapi.List, "", imageapi.Request{}).Images {
 		if i.Kept {
 			kept = append(kept, i)
 		}
@@ -40,7 +40,7 @@ func TestKeepWarmFollowsTagPinsAndBlocks(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 1})
 		v1 := testfarm.PutImage(t, f, 3700, testfarm.Web, "stable", 2048)
-		testfarm.Operate(t, f, imageapi.SetKeep, testfarm.WebStable, imageapi.Request{})
+		testfarm.RunImageCommand(t, f, imageapi.SetKeep, testfarm.WebStable, imageapi.Request{})
 		f.AddAgent(nil)
 		awaitKept(t, f, v1)
 		if got := keptImages(t, f)[0].WarmUntil; !got.IsZero() {
@@ -57,22 +57,22 @@ func TestKeepWarmFollowsTagPinsAndBlocks(t *testing.T) {
 			t.Errorf("upstream stats changed from %+v to %+v in 2 minutes; want at most 2 manifest requests", before, s)
 		}
 
-		testfarm.Operate(t, f, imageapi.SetPin, testfarm.WebStable+"@"+v1.Digest.String(), imageapi.Request{})
+		testfarm.RunImageCommand(t, f, imageapi.SetPin, testfarm.WebStable+"@"+v1.Digest.String(), imageapi.Request{})
 		awaitKept(t, f, v1)
 
-		testfarm.Operate(t, f, imageapi.Unpin, testfarm.WebStable, imageapi.Request{})
+		testfarm.RunImageCommand(t, f, imageapi.Unpin, testfarm.WebStable, imageapi.Request{})
 		testfarm.BlockImage(t, f, v2.Digest.String())
 		testfarm.BlockImage(t, f, v1.Digest.String())
 		time.Sleep(time.Minute)
 		f.Eventually("a keep-warm alarm", func() bool { return testfarm.HasAlarm(f.Nodes[0], "should be kept warm") })
-		keeps := testfarm.Operate(t, f, imageapi.List, "", imageapi.Request{}).KeepRules
+		keeps := testfarm.RunImageCommand(t, f, imageapi.List, "", imageapi.Request{}).KeepRules
 		if len(keeps) != 1 || !keeps[0].Digest.IsZero() || !strings.Contains(keeps[0].Error, testfarm.BlockReason) {
 			t.Errorf("keep rules = %+v; want one rule with no digest and an error containing the block reason", keeps)
 		}
 
 		awaitKept(t, f, testfarm.PutImage(t, f, 3702, testfarm.Web, "stable", 2048))
 
-		testfarm.Operate(t, f, imageapi.Unkeep, testfarm.WebStable, imageapi.Request{})
+		testfarm.RunImageCommand(t, f, imageapi.Unkeep, testfarm.WebStable, imageapi.Request{})
 		if kept := keptImages(t, f); len(kept) > 0 {
 			t.Errorf("kept images after unkeep = %+v; want none", kept)
 		}

@@ -91,7 +91,7 @@ func TestImageCommandsUseBoundedMemory(t *testing.T) {
 
 		for _, c := range []imageapi.Command{imageapi.List, imageapi.Inspect, imageapi.Remove} {
 			grown := heap.growth(func() {
-				r := testfarm.Operate(t, f, c, testfarm.Web+":0", imageapi.Request{})
+				r := testfarm.RunImageCommand(t, f, c, testfarm.Web+":0", imageapi.Request{})
 				if len(r.Images) == 0 || len(r.Failed) > 0 {
 					t.Errorf("%s = %+v; want at least one image and no failed hosts", c, r)
 				}

@@ -24,7 +24,7 @@ func TestPinAlarmOnFailedCrossPlatformPull(t *testing.T) {
 			Do:     hub.Status,
 			Status: http.StatusNotFound,
 		})
-		testfarm.Operate(t, f, imageapi.SetPin, testfarm.WebStable, imageapi.Request{})
+		testfarm.RunImageCommand(t, f, imageapi.SetPin, testfarm.WebStable, imageapi.Request{})
 
 		err := testfarm.PullImage(t.Context(), f.Nodes[0], testfarm.Web, "stable")
 		if err == nil {

@@ -35,7 +35,7 @@ import (
 func awaitHolders(t *testing.T, f *testfarm.Farm, image string, hosts int) {
 	t.Helper()
 	f.Eventually(fmt.Sprint(image, " to be stored on ", hosts, " hosts"), func() bool {
-		return len(testfarm.Operate(t, f, imageapi.Inspect, image, imageapi.Request{}).Images[0].Hosts) == hosts
+		return len(testfarm.RunImageCommand(t, f, imageapi.Inspect, image, imageapi.Request{}).Images[0].Hosts) == hosts
 	})
 }
 
@@ -47,7 +47,7 @@ func TestPinSwitchesAllHostsAtomically(t *testing.T) {
 		testfarm.WantStable(t, old, f.Nodes[3])
 
 		next := testfarm.PutImage(t, f, 1401, testfarm.Web, "stable", 2*mib)
-		testfarm.Operate(t, f, imageapi.Warm, testfarm.WebStable,
+		testfarm.RunImageCommand(t, f, imageapi.Warm, testfarm.WebStable,
 			imageapi.Request{TTLSeconds: testfarm.Hour, Hold: true})
 		later := testfarm.PutImage(t, f, 1402, testfarm.Web, "stable", mib)
 		awaitHolders(t, f, testfarm.Web+"@"+next.Digest.String(), 4)
@@ -60,7 +60,7 @@ func TestPinSwitchesAllHostsAtomically(t *testing.T) {
 		for _, n := range f.Nodes {
 			clients.Go(func() {
 				for !pinned.Load() {
-					if seen, got := switched.Load(), testfarm.StableAt(t, n); got == next.Digest.String() {
+					if seen, got := switched.Load(), testfarm.ResolveStableTag(t, n); got == next.Digest.String() {
 						switched.Store(true)
 					} else if seen || got != old.Digest.String() {
 						t.Errorf("%s resolved the tag to unexpected digest %q (new digest already seen: %v)",
@@ -71,7 +71,7 @@ func TestPinSwitchesAllHostsAtomically(t *testing.T) {
 			})
 		}
 
-		testfarm.Operate(t, f, imageapi.SetPin, testfarm.WebStable+"@"+next.Digest.String(), imageapi.Request{})
+		testfarm.RunImageCommand(t, f, imageapi.SetPin, testfarm.WebStable+"@"+next.Digest.String(), imageapi.Request{})
 		pinned.Store(true)
 		clients.Wait()
 		testfarm.WantStable(t, next, f.Nodes...)
@@ -83,7 +83,7 @@ func TestPinSwitchesAllHostsAtomically(t *testing.T) {
 			t.Errorf("the upstream sent %d bytes of the layer; want %d", got, next.Layers[0].Size)
 		}
 
-		testfarm.Operate(t, f, imageapi.Unpin, testfarm.WebStable, imageapi.Request{})
+		testfarm.RunImageCommand(t, f, imageapi.Unpin, testfarm.WebStable, imageapi.Request{})
 		testfarm.WantStable(t, later, f.Nodes...)
 	})
 }
@@ -99,7 +99,7 @@ func TestPinReachesOfflineNodeAndPersists(t *testing.T) {
 
 		offline.Stop()
 		pin := func() []imageapi.Host {
-			return testfarm.Operate(t, f, imageapi.SetPin, testfarm.WebStable+"@"+next.Digest.String(),
+			return testfarm.RunImageCommand(t, f, imageapi.SetPin, testfarm.WebStable+"@"+next.Digest.String(),
 				imageapi.Request{TTLSeconds: testfarm.Hour}).Failed
 		}
 		if failed := pin(); len(failed) != 1 || failed[0].ID != offline.ID() {
@@ -131,10 +131,10 @@ func TestPinExpiryRestoresUpstreamDigest(t *testing.T) {
 		pinned := testfarm.WebStable + "@" + testfarm.PutImage(t, f, 1421, testfarm.Web, "stable", 2048).Digest.String()
 		later := testfarm.PutImage(t, f, 1422, testfarm.Web, "stable", 2048)
 
-		testfarm.Operate(t, f, imageapi.SetPin, pinned, imageapi.Request{})
-		testfarm.Operate(t, f, imageapi.SetPin, pinned, imageapi.Request{TTLSeconds: 0.1})
+		testfarm.RunImageCommand(t, f, imageapi.SetPin, pinned, imageapi.Request{})
+		testfarm.RunImageCommand(t, f, imageapi.SetPin, pinned, imageapi.Request{TTLSeconds: 0.1})
 		f.Eventually("the tag to resolve to the upstream's current digest", func() bool {
-			return testfarm.StableAt(t, f.Nodes[0]) == later.Digest.String()
+			return testfarm.ResolveStableTag(t, f.Nodes[0]) == later.Digest.String()
 		})
 	})
 }
@@ -145,7 +145,7 @@ func TestPinAlarmOnFailedPull(t *testing.T) {
 		i := testfarm.PutImage(t, f, 1430, testfarm.Web, "stable", mib)
 		layer := i.Layers[0].Digest
 		f.Hub.MustFault(hub.Fault{Kind: hub.Blob, Ref: layer.String(), Do: hub.Status, Status: http.StatusNotFound})
-		testfarm.Operate(t, f, imageapi.SetPin, testfarm.WebStable, imageapi.Request{})
+		testfarm.RunImageCommand(t, f, imageapi.SetPin, testfarm.WebStable, imageapi.Request{})
 
 		err := testfarm.PullImage(t.Context(), f.Nodes[0], testfarm.Web, "stable")
 		alarms := fmt.Sprint(f.Nodes[0].MustStatus().Alarms)
@@ -219,7 +219,7 @@ func TestWarmReservesCacheSpace(t *testing.T) {
 		}
 
 		warmOther := func() imageapi.Result {
-			return testfarm.Operate(t, f, imageapi.Warm, testfarm.Web+":other",
+			return testfarm.RunImageCommand(t, f, imageapi.Warm, testfarm.Web+":other",
 				imageapi.Request{TTLSeconds: testfarm.Hour, MinHostsPercent: 100})
 		}
 		r := warmOther()
@@ -229,7 +229,7 @@ func TestWarmReservesCacheSpace(t *testing.T) {
 				r, testfarm.UpstreamBytes(f, other.Digest))
 		}
 
-		testfarm.Operate(t, f, imageapi.Warm, testfarm.WebStable, imageapi.Request{TTLSeconds: 0.1})
+		testfarm.RunImageCommand(t, f, imageapi.Warm, testfarm.WebStable, imageapi.Request{TTLSeconds: 0.1})
 		f.Eventually("the first warm-up job to expire and free its space", func() bool { return warmOther().Started })
 	})
 }
@@ -251,7 +251,7 @@ func TestWarmIgnoresOverstatedBlobSize(t *testing.T) {
 			"false")
 
 		f.Eventually("the warm-up job to start", func() bool {
-			return testfarm.Operate(t, f, imageapi.Warm, repo.Name+":false",
+			return testfarm.RunImageCommand(t, f, imageapi.Warm, repo.Name+":false",
 				imageapi.Request{TTLSeconds: testfarm.Hour, MinHostsPercent: 100}).Started
 		})
 		testfarm.WarmAll(t, f, repo.Name+":false", testfarm.Hour)
@@ -288,7 +288,7 @@ func TestWarmKeepsPrivateImagesPrivate(t *testing.T) {
 		f.SettleCatalog(f.Nodes...)
 		i := testfarm.PutImage(t, f, 1460, testfarm.SecretRepo, "stable", mib, mib)
 		testfarm.WarmAll(t, f, testfarm.SecretRepo+":stable", testfarm.Hour)
-		testfarm.Operate(t, f, imageapi.SetPin, testfarm.SecretRepo+":stable", imageapi.Request{})
+		testfarm.RunImageCommand(t, f, imageapi.SetPin, testfarm.SecretRepo+":stable", imageapi.Request{})
 
 		for _, path := range []string{"/manifests/stable", "/blobs/" + i.Layers[0].Digest.String()} {
 			anonymous := f.Nodes[1].Request(t.Context(), http.MethodGet, testfarm.SecretRepo+path)
@@ -327,7 +327,7 @@ func TestPinPrivateImageDuringOutage(t *testing.T) {
 		time.Sleep(10 * time.Minute) // let the cached denial of anonymous access expire
 
 		name := testfarm.SecretRepo + ":stable@" + i.Digest.String()
-		if failed := testfarm.Operate(t, f, imageapi.SetPin, name, imageapi.Request{}).Failed; len(failed) > 0 {
+		if failed := testfarm.RunImageCommand(t, f, imageapi.SetPin, name, imageapi.Request{}).Failed; len(failed) > 0 {
 			t.Errorf("pin failed on hosts %+v; want no failures", failed)
 		}
 
@@ -375,14 +375,14 @@ func TestRemoveImageKeepsSharedLayers(t *testing.T) {
 
 		testfarm.WarmAll(t, f, testfarm.WebStable, testfarm.Hour)
 		testfarm.WarmAll(t, f, "team/base:1", testfarm.Hour)
-		got := testfarm.Operate(t, f, imageapi.Inspect, testfarm.WebStable, imageapi.Request{}).Images[0]
+		got := testfarm.RunImageCommand(t, f, imageapi.Inspect, testfarm.WebStable, imageapi.Request{}).Images[0]
 		if got.Bytes != i.UniqueBytes() || got.SharedBytes != i.Layers[0].Size {
 			t.Errorf("inspect = %+v; want %d bytes, %d of them shared", got, i.UniqueBytes(), i.Layers[0].Size)
 		}
 
 		testfarm.WantStable(t, i, f.Nodes...)
-		testfarm.Operate(t, f, imageapi.Remove, testfarm.WebStable, imageapi.Request{})
-		list := testfarm.Operate(t, f, imageapi.List, "", imageapi.Request{}).Images
+		testfarm.RunImageCommand(t, f, imageapi.Remove, testfarm.WebStable, imageapi.Request{})
+		list := testfarm.RunImageCommand(t, f, imageapi.List, "", imageapi.Request{}).Images
 		if len(list) != 1 || list[0].Name.Tag != "1" || len(list[0].Hosts) != 3 {
 			t.Errorf("list = %+v; want only the base image, stored on all hosts", list)
 		}
@@ -427,7 +427,7 @@ func TestOnPushWarmsHostsThenCallsWebhook(t *testing.T) {
 			c.Rollout.OnPush = []rollout.PushRule{{Match: match, Warm: "all", Webhook: hook}}
 		}})
 
-		testfarm.HostedAt(t, f.Nodes[1], "other/app").Small(1480, "1")
+		testfarm.HostedAt(t, f.Nodes[1], "other/app").PushSmallImage(1480, "1")
 		repo := testfarm.HostedAt(t, f.Nodes[1], testfarm.Web)
 		i := repo.PushImage("", 1481, mib)
 		name := repo.Name
@@ -443,17 +443,17 @@ func TestOnPushWarmsHostsThenCallsWebhook(t *testing.T) {
 			t.Errorf("webhook event = %+v; want %+v", *got.Load(), want)
 		}
 
-		h := testfarm.Operate(t, f, imageapi.History, name+":stable", imageapi.Request{}).History[0]
+		h := testfarm.RunImageCommand(t, f, imageapi.History, name+":stable", imageapi.Request{}).History[0]
 		if h.User != "alice" || h.Time.IsZero() || !h.Current {
 			t.Errorf("latest history entry = %+v; want alice's push", h)
 		}
 
-		list := testfarm.Operate(t, f, imageapi.List, "", imageapi.Request{Kind: imageapi.Hosted}).Images
+		list := testfarm.RunImageCommand(t, f, imageapi.List, "", imageapi.Request{Kind: imageapi.Hosted}).Images
 		if len(list) != 2 || len(list[1].Hosts) != 3 {
 			t.Errorf("list = %+v; want two images, with the second stored on all hosts", list)
 		}
 
-		testfarm.Operate(t, f, imageapi.SetPin, name+":stable", imageapi.Request{})
+		testfarm.RunImageCommand(t, f, imageapi.SetPin, name+":stable", imageapi.Request{})
 		r := repo.Want(http.StatusForbidden, http.MethodDelete, "/manifests/stable", nil, alice...)
 		if !bytes.Contains(r.Body, []byte("is pinned at")) {
 			t.Errorf("DELETE pinned tag = %s; want an error that mentions the pin", r.Body)
@@ -517,7 +517,7 @@ func TestAgentCannotForgeInspectResults(t *testing.T) {
 
 		var r imageapi.Result
 		a.Farm.Eventually("all members to respond", func() bool {
-			r = testfarm.Operate(t, a.Farm, imageapi.Inspect, testfarm.WebStable, imageapi.Request{})
+			r = testfarm.RunImageCommand(t, a.Farm, imageapi.Inspect, testfarm.WebStable, imageapi.Request{})
 			return len(r.Failed) == 0
 		})
 		if len(r.Images) != 1 || r.Images[0].Name.Digest.String() != want.Digest.String() {
@@ -541,16 +541,16 @@ func TestWarmReleasesSpaceAfterFailedFetch(t *testing.T) {
 			Status: http.StatusNotFound,
 		})
 
-		r := testfarm.Operate(t, f, imageapi.Warm, testfarm.Web+":false",
+		r := testfarm.RunImageCommand(t, f, imageapi.Warm, testfarm.Web+":false",
 			imageapi.Request{TTLSeconds: testfarm.Hour, MinHostsPercent: 100})
 		f.Eventually("the layer download to fail", func() bool {
-			return testfarm.Operate(t, f, imageapi.Progress, r.Images[0].Name.String(),
+			return testfarm.RunImageCommand(t, f, imageapi.Progress, r.Images[0].Name.String(),
 				imageapi.Request{}).Hosts[0].Error != ""
 		})
 
 		testfarm.PutImage(t, f, 1461, testfarm.Web, "stable", 3*mib)
 		f.Eventually("the second warm-up job to start", func() bool {
-			return testfarm.Operate(t, f, imageapi.Warm, testfarm.WebStable,
+			return testfarm.RunImageCommand(t, f, imageapi.Warm, testfarm.WebStable,
 				imageapi.Request{TTLSeconds: testfarm.Hour, MinHostsPercent: 100}).Started
 		})
 	})
@@ -593,7 +593,7 @@ func checkNotWarmed(t *testing.T, layers int, annotation string) {
 	}), "huge")
 
 	f.Eventually("the webhook to be called", func() bool { return len(called) > 0 })
-	got := testfarm.Operate(t, f, imageapi.Inspect, repo.Name+":huge", imageapi.Request{}).Images[0]
+	got := testfarm.RunImageCommand(t, f, imageapi.Inspect, repo.Name+":huge", imageapi.Request{}).Images[0]
 	if !got.WarmUntil.IsZero() {
 		t.Errorf("WarmUntil = %v; want zero (not warmed)", got.WarmUntil)
 	}
@@ -636,7 +636,7 @@ func TestAgentCannotNarrowTagToOnePlatform(t *testing.T) {
 		resolve(platform, platform.MediaType)
 
 		for _, c := range []imageapi.Command{imageapi.List, imageapi.Inspect} {
-			images := testfarm.Operate(t, f, c, testfarm.WebStable, imageapi.Request{}).Images
+			images := testfarm.RunImageCommand(t, f, c, testfarm.WebStable, imageapi.Request{}).Images
 			if len(images) != 1 || images[0].Name.Tag != "stable" || images[0].Name.Digest != index.Digest {
 				t.Errorf("%s = %+v; want the tag to resolve to index %s", c, images, index.Digest)
 			}
@@ -658,7 +658,7 @@ func TestPinAlarmOnFailedRangeRequest(t *testing.T) {
 			Do:     hub.Status,
 			Status: http.StatusNotFound,
 		})
-		testfarm.Operate(t, f, imageapi.SetPin, testfarm.WebStable, imageapi.Request{})
+		testfarm.RunImageCommand(t, f, imageapi.SetPin, testfarm.WebStable, imageapi.Request{})
 
 		r := f.Nodes[0].Request(t.Context(), http.MethodGet, testfarm.Web+"/blobs/"+layer, "Range", "bytes=1000-")
 		if r.Status < 400 {

@@ -22,21 +22,22 @@ func TestOnPushWarmupLifetime(t *testing.T) {
 		})
 		repo := testfarm.HostedAt(t, f.Nodes[0], "stolen")
 
-		pushed := repo.Small(1495, "1")
+		pushed := repo.PushSmallImage(1495, "1")
 		var until time.Time
 		f.Eventually("the push to start a warm-up job", func() bool {
-			until = testfarm.Operate(t, f, imageapi.Inspect, repo.Name+":1", imageapi.Request{}).Images[0].WarmUntil
+			until = testfarm.RunImageCommand(t, f, imageapi.Inspect, repo.Name+":1",
+				imageapi.Request{}).Images[0].WarmUntil
 			return !until.IsZero()
 		})
 		if left := time.Until(until); left > 2*time.Hour {
 			t.Errorf("warm-up job expires in %v; want at most 2h", left)
 		}
 
-		testfarm.Operate(t, f, imageapi.Remove, repo.Name+":1", imageapi.Request{})
+		testfarm.RunImageCommand(t, f, imageapi.Remove, repo.Name+":1", imageapi.Request{})
 		// Push the image again so that it can be inspected. An untagged push does not start a warm-up job.
-		repo.Small(1495, "")
+		repo.PushSmallImage(1495, "")
 		f.Eventually("the warm-up job to be removed", func() bool {
-			return testfarm.Operate(t, f, imageapi.Inspect, repo.Name+"@"+pushed.Digest.String(),
+			return testfarm.RunImageCommand(t, f, imageapi.Inspect, repo.Name+"@"+pushed.Digest.String(),
 				imageapi.Request{}).Images[0].WarmUntil.IsZero()
 		})
 	})
@@ -48,13 +49,13 @@ func TestWarmIgnoresUnselectedHosts(t *testing.T) {
 		a := testfarm.CompromiseAgent(t)
 		testfarm.PutImage(t, a.Farm, 1496, testfarm.Web, "stable", 2048)
 		q := imageapi.Request{TTLSeconds: testfarm.Hour, MinHostsPercent: 100}
-		if r := testfarm.Operate(t, a.Farm, imageapi.Warm, testfarm.WebStable, q); r.Started {
+		if r := testfarm.RunImageCommand(t, a.Farm, imageapi.Warm, testfarm.WebStable, q); r.Started {
 			t.Fatalf("warming all hosts = %+v; want it to fail because of the compromised agent", r)
 		}
 
 		q.Hosts = a.Honest[0].ID() + "," + a.Honest[1].ID()
 		a.Farm.Eventually("the warm-up job to start on the two honest hosts", func() bool {
-			return testfarm.Operate(t, a.Farm, imageapi.Warm, testfarm.WebStable, q).Started
+			return testfarm.RunImageCommand(t, a.Farm, imageapi.Warm, testfarm.WebStable, q).Started
 		})
 	})
 }
@@ -72,14 +73,14 @@ func TestOnPushLeavesCacheSpaceForOperator(t *testing.T) {
 			repo.PushImage(fmt.Sprint(seed), 1500+seed, 2*mib)
 			var name string
 			f.Eventually("the push to start a warm-up job", func() bool {
-				pushed := testfarm.Operate(t, f, imageapi.Inspect, fmt.Sprint(repo.Name, ":", seed),
+				pushed := testfarm.RunImageCommand(t, f, imageapi.Inspect, fmt.Sprint(repo.Name, ":", seed),
 					imageapi.Request{}).Images[0]
 				name = pushed.Name.ByDigest().String()
 				return !pushed.WarmUntil.IsZero()
 			})
 
 			f.Eventually("every host to be ready or report an error", func() bool {
-				hosts := testfarm.Operate(t, f, imageapi.Progress, name, imageapi.Request{}).Hosts
+				hosts := testfarm.RunImageCommand(t, f, imageapi.Progress, name, imageapi.Request{}).Hosts
 				return !slices.ContainsFunc(hosts, func(h imageapi.Host) bool { return !h.Ready && h.Error == "" })
 			})
 		}

@@ -35,7 +35,7 @@ func TestManifestFetchedFromPeerAfterJoin(t *testing.T) {
 		for seed := range uint64(count) {
 			repo := fmt.Sprint("library/joined", seed)
 			all = append(all, testfarm.PutImage(t, f, 800+seed, repo, "latest", 3000))
-			testfarm.ManifestAt(t, f.Nodes[0], repo, all[seed])
+			testfarm.WantManifest(t, f.Nodes[0], repo, all[seed])
 		}
 
 		joined := f.Add(func(*node.Config) {})
@@ -47,7 +47,7 @@ func TestManifestFetchedFromPeerAfterJoin(t *testing.T) {
 			if f.OwnerOfRepository(hubRepository(repo)) == joined {
 				owned++
 			}
-			testfarm.ManifestAt(t, joined, repo, i)
+			testfarm.WantManifest(t, joined, repo, i)
 		}
 
 		if owned == 0 {
@@ -66,7 +66,7 @@ func TestManifestFetchedFromPeerAfterDataLoss(t *testing.T) {
 		i := testfarm.PutImage(t, f, 850, "library/emptied", "latest", 3000)
 		owner := f.OwnerOfRepository(hubRepository("library/emptied"))
 		others := f.Others(owner)
-		testfarm.ManifestAt(t, others[0], "library/emptied", i)
+		testfarm.WantManifest(t, others[0], "library/emptied", i)
 
 		owner.Stop()
 		for _, name := range []string{"blobs", "partial", "index.db"} {
@@ -77,8 +77,8 @@ func TestManifestFetchedFromPeerAfterDataLoss(t *testing.T) {
 		owner.Start()
 		f.Settle()
 
-		testfarm.ManifestAt(t, others[1], "library/emptied", i)
-		testfarm.ManifestAt(t, owner, "library/emptied", i)
+		testfarm.WantManifest(t, others[1], "library/emptied", i)
+		testfarm.WantManifest(t, owner, "library/emptied", i)
 		if got := upstreamManifests(f); got != 1 {
 			t.Errorf("upstream received %d manifest requests in total; want 1 despite the owner's data loss", got)
 		}
@@ -95,7 +95,7 @@ func TestManifestIsCheckedPerRepository(t *testing.T) {
 			t.Fatal(err)
 		}
 		owner := f.OwnerOfRepository(hubRepository("library/also"))
-		testfarm.ManifestAt(t, f.Others(owner)[0], "library/with", i)
+		testfarm.WantManifest(t, f.Others(owner)[0], "library/with", i)
 
 		owner.Stop()
 		for _, name := range []string{"blobs", "index.db"} {
@@ -112,7 +112,7 @@ func TestManifestIsCheckedPerRepository(t *testing.T) {
 		if r.Status != http.StatusNotFound {
 			t.Errorf("GET cached manifest from an unrelated repository = %d %.200s; want 404", r.Status, r.Body)
 		}
-		testfarm.ManifestAt(t, owner, "library/also", i)
+		testfarm.WantManifest(t, owner, "library/also", i)
 
 		// Each repository requires one HEAD request. The HEAD request that returns 404 is followed by a GET.
 		s := f.Hub.Stats()

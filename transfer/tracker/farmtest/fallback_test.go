@@ -83,7 +83,7 @@ func TestFailoverWhenOwnerCannotReachUpstream(t *testing.T) {
 				if r.Status != http.StatusOK || r.Header.Get("Docker-Content-Digest") != i.Digest.String() {
 					t.Errorf("HEAD tag on node %d = %d %s; want 200 with the image's digest", k, r.Status, r.Body)
 				}
-				testfarm.ManifestAt(t, n, repo.Path, i)
+				testfarm.WantManifest(t, n, repo.Path, i)
 
 				r = n.Request(t.Context(), http.MethodHead, repo.Path+"/blobs/"+d.String())
 				if r.Status != http.StatusOK {

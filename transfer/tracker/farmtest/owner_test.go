@@ -145,7 +145,7 @@ func TestForgedManifestFromServerIsRejected(t *testing.T) {
 		seed := uint64(0)
 		f.Eventually("the compromised server to receive a manifest request", func() bool {
 			seed++
-			testfarm.ManifestAt(t, f.Nodes[1], testfarm.OpenRepo,
+			testfarm.WantManifest(t, f.Nodes[1], testfarm.OpenRepo,
 				testfarm.PutImage(t, f, seed, testfarm.OpenRepo, "latest", 3000))
 			return forger.called.Load()
 		})

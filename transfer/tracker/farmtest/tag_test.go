@@ -22,7 +22,7 @@ func TestTagResolvesToNewestDigestDuringOutage(t *testing.T) {
 		for k, n := range others { // each node caches a newer digest than the previous node
 			i := testfarm.PutImage(t, f, 870+uint64(k), repo.Path, "latest", 3000)
 			if k == 0 {
-				testfarm.ManifestAt(t, owner, repo.Path, i)
+				testfarm.WantManifest(t, owner, repo.Path, i)
 			}
 			r := n.Request(t.Context(), http.MethodGet, repo.Path+"/manifests/latest", testfarm.AcceptAll...)
 			if r.Header.Get("Docker-Content-Digest") != i.Digest.String() {

@@ -73,7 +73,7 @@ func TestStatusReportsRevokedJoinToken(t *testing.T) {
 func TestStatusReportsPrivateImageBypass(t *testing.T) {
 	testfarm.InMirrorFarm(t, func(m testfarm.MirrorFarm) {
 		testfarm.PutImage(m.T, m.Farm, 4900, testfarm.SecretRepo, "1", 2048)
-		testfarm.Operate(m.T, m.Farm, imageapi.SetPin, testfarm.SecretRepo+":1", imageapi.Request{})
+		testfarm.RunImageCommand(m.T, m.Farm, imageapi.SetPin, testfarm.SecretRepo+":1", imageapi.Request{})
 
 		testfarm.StatusOf(m.T, m.Server, http.MethodGet, testfarm.SecretRepo+"/manifests/1", testfarm.AcceptAll...)
 		time.Sleep(time.Minute)
@@ -88,10 +88,10 @@ func TestStatusReportsFullDiskOnce(t *testing.T) {
 		full := f.Nodes[2]
 		full.Disk.Fill()
 
-		testfarm.HostedAt(t, f.Nodes[0], "team/app").Small(4901, "1")
+		testfarm.HostedAt(t, f.Nodes[0], "team/app").PushSmallImage(4901, "1")
 		testfarm.SetUser(t, f, f.Nodes[0], "alice", "secret") // avoids the warning that the farm has no users
 		testfarm.PutImage(t, f, 4902, testfarm.Web, "stable", 3*mib)
-		testfarm.Operate(t, f, imageapi.SetPin, testfarm.WebStable, imageapi.Request{})
+		testfarm.RunImageCommand(t, f, imageapi.SetPin, testfarm.WebStable, imageapi.Request{})
 		testfarm.NoError(t, testfarm.PullImage(t.Context(), full, testfarm.Web, "stable"))
 
 		time.Sleep(3 * time.Minute)
@@ -111,7 +111,7 @@ func TestStatusReportsBlockedImageInEngines(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 1})
 		running := testfarm.AttachP2pengine(t, f, f.Nodes[0])
 		tagged := testfarm.AttachP2pengine(t, f, f.Nodes[1])
-		bad := testfarm.WebAt(testfarm.PutImage(t, f, 4903, testfarm.Web, "stable", 2048))
+		bad := testfarm.WebImageRef(testfarm.PutImage(t, f, 4903, testfarm.Web, "stable", 2048))
 		tag := oci.Image{Repository: bad.Repository, Tag: "stable"}
 		testfarm.BlockImage(t, f, testfarm.WebStable)
 
@@ -146,13 +146,13 @@ func TestStatusReportsOutdatedContainers(t *testing.T) {
 		var versions []oci.Image
 		for seed := range uint64(2) {
 			versions = append(versions,
-				testfarm.WebAt(testfarm.PutImage(t, f, 4904+seed, testfarm.Web, "stable", 2048)))
-			testfarm.Operate(t, f, imageapi.SetPin, testfarm.WebStable+"@"+versions[seed].Digest.String(),
+				testfarm.WebImageRef(testfarm.PutImage(t, f, 4904+seed, testfarm.Web, "stable", 2048)))
+			testfarm.RunImageCommand(t, f, imageapi.SetPin, testfarm.WebStable+"@"+versions[seed].Digest.String(),
 				imageapi.Request{})
 		}
 
 		f.Nodes[1].Restart()
-		otherTag := testfarm.WebAt(testfarm.PutImage(t, f, 4906, testfarm.Web, "other", 2048))
+		otherTag := testfarm.WebImageRef(testfarm.PutImage(t, f, 4906, testfarm.Web, "other", 2048))
 		for i, running := range []oci.Image{versions[1], versions[0], otherTag} {
 			testfarm.AttachP2pengine(t, f, f.Nodes[i]).Change(func(r *p2pengineapi.Report) { r.Running[running] = 1 })
 		}
@@ -178,11 +178,12 @@ func TestStatusDegradesOnSecondUpstreamError(t *testing.T) {
 func TestWarmFollowsPin(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.RolloutFarm(t, 1)
-		good := testfarm.WebAt(testfarm.PutImage(t, f, 4907, testfarm.Web, "stable", 2048))
-		testfarm.Operate(t, f, imageapi.SetPin, testfarm.WebStable, imageapi.Request{})
-		testfarm.BlockImage(t, f, testfarm.WebAt(testfarm.PutImage(t, f, 4908, testfarm.Web, "stable", 2048)).String())
+		good := testfarm.WebImageRef(testfarm.PutImage(t, f, 4907, testfarm.Web, "stable", 2048))
+		testfarm.RunImageCommand(t, f, imageapi.SetPin, testfarm.WebStable, imageapi.Request{})
+		testfarm.BlockImage(t, f,
+			testfarm.WebImageRef(testfarm.PutImage(t, f, 4908, testfarm.Web, "stable", 2048)).String())
 
-		r := testfarm.Operate(t, f, imageapi.Warm, testfarm.WebStable,
+		r := testfarm.RunImageCommand(t, f, imageapi.Warm, testfarm.WebStable,
 			imageapi.Request{TTLSeconds: testfarm.Hour, FollowPins: true})
 		if r.Images[0].Name.Digest != good.Digest {
 			t.Errorf("warmed image = %s; want the pinned image %s", r.Images[0].Name, good)
@@ -196,10 +197,10 @@ func TestNewHostUnpacksPinnedImagesFirst(t *testing.T) {
 		f := testfarm.RolloutFarm(t, 1)
 		testfarm.AttachP2pengine(t, f, f.Nodes[0])
 		deploy := func(seed uint64, end imageapi.Command) oci.Image {
-			i := testfarm.WebAt(testfarm.PutImage(t, f, seed, testfarm.Web, "stable", 2048))
-			testfarm.Operate(t, f, imageapi.Warm, testfarm.WebStable,
+			i := testfarm.WebImageRef(testfarm.PutImage(t, f, seed, testfarm.Web, "stable", 2048))
+			testfarm.RunImageCommand(t, f, imageapi.Warm, testfarm.WebStable,
 				imageapi.Request{TTLSeconds: testfarm.Hour, Engine: true, Hold: true})
-			testfarm.Operate(t, f, end, testfarm.WebStable+"@"+i.Digest.String(), imageapi.Request{})
+			testfarm.RunImageCommand(t, f, end, testfarm.WebStable+"@"+i.Digest.String(), imageapi.Request{})
 			return i
 		}
 
@@ -207,7 +208,8 @@ func TestNewHostUnpacksPinnedImagesFirst(t *testing.T) {
 		wanted := deploy(4910, imageapi.SetPin)
 		deploy(4911, imageapi.ReleaseHolds) // simulates a failed deployment
 		testfarm.PutImage(t, f, 4912, "a/first", "1", 2048)
-		testfarm.Operate(t, f, imageapi.Warm, "a/first:1", imageapi.Request{TTLSeconds: testfarm.Hour, Engine: true})
+		testfarm.RunImageCommand(t, f, imageapi.Warm, "a/first:1",
+			imageapi.Request{TTLSeconds: testfarm.Hour, Engine: true})
 
 		engine := testfarm.AttachP2pengine(t, f, f.AddAgent(nil))
 		time.Sleep(time.Minute)

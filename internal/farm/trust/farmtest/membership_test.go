@@ -77,7 +77,7 @@ func TestNodeWithoutTokenServesManifestsThenJoins(t *testing.T) {
 		i := testfarm.PutImage(t, f, 5300, "library/waiting", "latest", 1<<20)
 
 		n := f.Add(withoutToken(t))
-		testfarm.ManifestAt(t, n, "library/waiting", i)
+		testfarm.WantManifest(t, n, "library/waiting", i)
 		if !testfarm.HasAlarm(n, n.Config.Trust.TokenFile) || n.MustStatus().Trust.Waiting == "" {
 			t.Errorf("alarms = %q; want an alarm that mentions the missing token file", n.MustStatus().Alarms)
 		}
@@ -100,7 +100,7 @@ func TestServerWithoutTokenKeepsHostedImages(t *testing.T) {
 		withoutToken(t)(&n.Config)
 		n.Start()
 		time.Sleep(time.Hour) // give any periodic cleanup a chance to run
-		testfarm.ManifestAt(t, n, "library/waiting", i)
+		testfarm.WantManifest(t, n, "library/waiting", i)
 		if !testfarm.HasAlarm(n, "its server token is missing") {
 			t.Errorf("alarms = %q; want an alarm about the missing server token", n.MustStatus().Alarms)
 		}
@@ -161,7 +161,7 @@ func TestQuickStartNodeJoinsAfterOneRestart(t *testing.T) {
 		f.SettleCatalog(n)
 
 		pinned := testfarm.PutImage(t, f, 5321, testfarm.Web, "stable", 2048)
-		testfarm.Operate(t, f, imageapi.SetPin, testfarm.WebStable, imageapi.Request{})
+		testfarm.RunImageCommand(t, f, imageapi.SetPin, testfarm.WebStable, imageapi.Request{})
 		if err := testfarm.PullImage(t.Context(), n, "library/kept", "latest"); err != nil {
 			t.Fatal(err)
 		}

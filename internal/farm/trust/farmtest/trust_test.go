@@ -109,7 +109,7 @@ func TestConnectionFloodDoesNotBlockJoinOrPull(t *testing.T) {
 		f.AddAgent(nil)
 		f.Settle()
 		for _, n := range f.Nodes {
-			testfarm.ManifestAt(t, n, "library/besieged", i)
+			testfarm.WantManifest(t, n, "library/besieged", i)
 			got := testfarm.StatusOf(t, n, http.MethodGet, "library/besieged/blobs/"+i.Layers[0].Digest.String())
 			if got != http.StatusOK {
 				t.Errorf("GET layer from node %s during the connection flood = %d; want 200", n.ID(), got)
