@@ -133,6 +133,17 @@ func TestSearchTrialDownloads(t *testing.T) {
 			s.result("self", oci.ErrNotFound).waits()
 			s.result("a", ErrDeclined).starts("self")
 		},
+		"errors from a remote trial are not discarded": func(s *scenario) {
+			s.begin().starts("a")
+			s.delay(slow("a")).starts("b")
+			s.result("b", oci.ErrNotFound).waits()
+			s.result("a", ErrDeclined).returns(oci.ErrNotFound)
+		},
+		"redirects from a remote trial are followed": func(s *scenario) {
+			s.begin().starts("a")
+			s.delay(slow("a")).starts("b")
+			s.redirect("b", "d").starts("d")
+		},
 		"local trials do not consume the budget": func(s *scenario) {
 			s.order = "a self b"
 			s.begin().starts("a")

@@ -17,6 +17,12 @@ func TestSearchStartsSources(t *testing.T) {
 			s.freeze("a").starts("b")
 			s.result("a", nil).returns(nil)
 		},
+		"a running source that is down is not active": func(s *scenario) {
+			s.begin().starts("a")
+			s.setStatus(Down, "a")
+			s.step().starts("b")
+			s.result("b", oci.ErrNotFound).returns(oci.ErrNotFound)
+		},
 		"the local source is not started while it is running": func(s *scenario) {
 			s.order = "self a b c"
 			s.begin().starts("self")
