@@ -191,6 +191,15 @@ dashboard-figures: $(WEB)/node_modules ## measure time to first paint, and node 
 docs: ## build the documentation site into bin/site; preview it with python3 -m http.server -d bin/site
 	./scripts/site.sh $(BIN)/site
 
+# These tests derive files from the code. Select them by name, because -update would also make other golden tests accept
+# a regression.
+GENERATORS := DocumentedKeys|HelmSchema|OpenAPI|ListsAllMetrics|StableCommands|PromiseList
+GENERATOR_PACKAGES := ./internal/config ./internal/admin/adminserver ./node/farmtest ./cmd/p2pctl ./test/archtest
+
+.PHONY: generate
+generate: ## update the generated reference pages, Helm schema, list of stable commands and test/PROMISES.md
+	$(GO_TEST) $(GENERATOR_PACKAGES) -run '$(GENERATORS)' -update
+
 .PHONY: proto
 proto: ## generate Go code from proto/
 	$(BUF) generate

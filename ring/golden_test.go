@@ -1,36 +1,20 @@
 package ring_test
 
 import (
-	"flag"
 	"fmt"
-	"os"
 	"strings"
 	"testing"
 
 	"github.com/cespare/xxhash/v2"
 
 	"github.com/pullonce/pullonce/ring"
+	"github.com/pullonce/pullonce/test/golden"
 )
-
-var update = flag.Bool("update", false, "regenerate testdata/golden.txt (changes move blobs in all existing farms)")
 
 // Nodes running different releases must agree on which node owns each blob (P8). If this test fails, fix the code
 // instead of running it with -update.
 func TestPlacementMatchesGoldenFile(t *testing.T) {
-	got := placement()
-	if *update {
-		if err := os.WriteFile("testdata/golden.txt", []byte(got), 0o644); err != nil {
-			t.Fatal(err)
-		}
-	}
-
-	want, err := os.ReadFile("testdata/golden.txt")
-	if err != nil {
-		t.Fatal(err)
-	}
-	if got != string(want) {
-		t.Errorf("placement has changed: got\n%s\nwant\n%s", got, want)
-	}
+	golden.Check(t, "testdata/golden.txt", placement(), "this change would move blobs in all existing farms")
 }
 
 func placement() string {

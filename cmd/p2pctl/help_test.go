@@ -12,6 +12,8 @@ import (
 
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
+
+	"github.com/pullonce/pullonce/test/golden"
 )
 
 // documentedCommands returns the first shell code block in a section of docs/commands.md, or "" if there is none.
@@ -109,13 +111,5 @@ func TestStableCommandsListIsUpToDate(t *testing.T) {
 		})
 	}
 
-	if os.Getenv("UPDATE_SCRIPTS") != "" {
-		if err := os.WriteFile(path, []byte(list.String()), 0o644); err != nil {
-			t.Fatal(err)
-		}
-	}
-
-	if stored, _ := os.ReadFile(path); string(stored) != list.String() {
-		t.Errorf("%s is out of date: run UPDATE_SCRIPTS=1 go test ./cmd/p2pctl -run StableCommands", path)
-	}
+	golden.CheckGenerated(t, path, list.String())
 }

@@ -17,6 +17,7 @@ import (
 	"github.com/rogpeppe/go-internal/testscript"
 
 	"github.com/pullonce/pullonce/internal/support/version"
+	"github.com/pullonce/pullonce/test/golden"
 	"github.com/pullonce/pullonce/test/testsize"
 )
 
@@ -39,8 +40,8 @@ func runScripts(t *testing.T, dir string) {
 	testscript.Run(t, testscript.Params{
 		Dir:                 dir,
 		RequireExplicitExec: true,
-		// Set UPDATE_SCRIPTS to overwrite the expected output in testdata with the actual output.
-		UpdateScripts: os.Getenv("UPDATE_SCRIPTS") != "",
+		// The -update flag overwrites the expected output in testdata with the actual output.
+		UpdateScripts: golden.Updating(),
 		Setup: func(env *testscript.Env) error {
 			env.Setenv("GO_VERSION", runtime.Version())
 			env.Setenv("P2PCTL_VERSION", version.String())

@@ -8,7 +8,7 @@
 // in keys.go binds each [Key] to a struct field and defines its syntax and help text. The environment variables, flags,
 // docs/configuration.md and Helm chart schema are generated from this table.
 //
-// To add a key, add an entry to the table and run the tests with -update. If its default depends on the host or on
+// To add a key, add an entry to the table and run "make generate". If its default depends on the host or on
 // another key, compute it in derive.go.
 package config
 

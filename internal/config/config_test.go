@@ -2,7 +2,6 @@ package config_test
 
 import (
 	"errors"
-	"flag"
 	"log/slog"
 	"os"
 	"path/filepath"
@@ -19,9 +18,8 @@ import (
 	"github.com/pullonce/pullonce/internal/mirror"
 	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/node"
+	"github.com/pullonce/pullonce/test/golden"
 )
-
-var update = flag.Bool("update", false, "regenerate the golden files and docs/configuration.md")
 
 // emptySources returns Sources that point to an empty file, so that Load does not read the configuration in /etc.
 func emptySources(t *testing.T) config.Sources {
@@ -137,23 +135,10 @@ func TestLoadReportsAllErrors(t *testing.T) {
 	}
 }
 
-// checkGolden compares got with the golden file at path. With -update, it rewrites the file first.
+// checkGolden compares got with the golden file at path.
 func checkGolden(t *testing.T, path, got string) {
 	t.Helper()
-	if *update {
-		if err := os.WriteFile(path, []byte(got), 0o644); err != nil {
-			t.Fatal(err)
-		}
-	}
-
-	want, err := os.ReadFile(path)
-	if err != nil {
-		t.Fatal(err)
-	}
-	if got != string(want) {
-		t.Errorf("%s is out of date (regenerate it with go test ./internal/config -update): got\n%s\nwant\n%s",
-			path, got, want)
-	}
+	golden.Check(t, path, got, "if the change is intended, run go test ./internal/config -run "+t.Name()+" -update")
 }
 
 // Flags override environment variables, which override the configuration file.

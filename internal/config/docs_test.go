@@ -7,6 +7,7 @@ import (
 	"testing"
 
 	"github.com/pullonce/pullonce/internal/config"
+	"github.com/pullonce/pullonce/test/golden"
 )
 
 // The example and the key tables in docs/configuration.md are generated from testdata/farm.yaml and config.Keys. The
@@ -24,7 +25,7 @@ func TestDocumentedKeysAreUpToDate(t *testing.T) {
 
 	text := replaceBetween(t, string(current), "<!-- example -->\n", "<!-- end of example -->",
 		"\n```yaml\n"+string(example)+"```\n\n")
-	checkGolden(t, path, replaceBetween(t, text, "<!-- keys -->\n", "<!-- end of keys -->", keyTables()))
+	golden.CheckGenerated(t, path, replaceBetween(t, text, "<!-- keys -->\n", "<!-- end of keys -->", keyTables()))
 }
 
 // replaceBetween replaces the text between the start and end markers with content.

@@ -7,6 +7,7 @@ import (
 	"testing"
 
 	"github.com/pullonce/pullonce/internal/config"
+	"github.com/pullonce/pullonce/test/golden"
 )
 
 // The last definition in the Helm chart's schema is generated from config.Keys, so that Helm rejects the same unknown
@@ -23,7 +24,7 @@ func TestHelmSchemaIsUpToDate(t *testing.T) {
 	if !ok {
 		t.Fatalf("%s does not contain %s", path, start)
 	}
-	checkGolden(t, path, handwritten+start+sectionSchema("", "    ")+"\n  }\n}\n")
+	golden.CheckGenerated(t, path, handwritten+start+sectionSchema("", "    ")+"\n  }\n}\n")
 }
 
 // sectionSchema returns the JSON schema for the keys whose paths begin with prefix. It puts each key on its own line to

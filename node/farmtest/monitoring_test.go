@@ -2,7 +2,6 @@ package farmtest
 
 import (
 	"context"
-	"flag"
 	"fmt"
 	"net/http"
 	"os"
@@ -17,11 +16,10 @@ import (
 	"github.com/pullonce/pullonce/internal/admin/adminapi"
 	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/internal/pulls"
+	"github.com/pullonce/pullonce/test/golden"
 	"github.com/pullonce/pullonce/test/hub"
 	"github.com/pullonce/pullonce/test/testfarm"
 )
-
-var updateMetrics = flag.Bool("update-metrics", false, "regenerate docs/metrics.md")
 
 // lastPull waits until the most recent pull on target has the given result and layer count, and returns that pull.
 // It queries the admin API of the node via.
@@ -107,18 +105,14 @@ func stableMetrics(t *testing.T) map[string]bool {
 
 func TestReferencePageListsAllMetrics(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
-		const (
-			file    = "../../docs/metrics.md"
-			command = "go test ./node/farmtest -run ListsAllMetrics -update-metrics"
-		)
 		_, scrape := testfarm.ScrapedFarm(t)
-		want := []byte("# Metrics\n\n" +
+		page := []byte("# Metrics\n\n" +
 			"Each node exports the following Prometheus metrics, in addition to the standard `go_*` and `process_*`\n" +
 			"metrics. To set up scraping and alerts, see [Monitoring](monitoring.md). For terms such as *farm* and\n" +
 			"*catalog*, see the [glossary](glossary.md).\n\n" +
 			"Metrics marked as stable keep their name, type and labels across releases. Other metrics may change in\n" +
 			"any release. The bundled alerts, the Grafana dashboard and the guides use only stable metrics.\n\n" +
-			"<!-- Do not edit. To regenerate this file, run: " + command + " -->\n\n" +
+			"<!-- Do not edit. To regenerate this file, run: make generate -->\n\n" +
 			"| Name | Type | Labels | Stable | Description |\n" +
 			"| --- | --- | --- | --- | --- |\n")
 
@@ -134,18 +128,11 @@ func TestReferencePageListsAllMetrics(t *testing.T) {
 			if isStable[m[1]] {
 				stable = "yes"
 			}
-			want = fmt.Appendf(want, "| `%s` | %s | %s | %s | %s |\n",
+			page = fmt.Appendf(page, "| `%s` | %s | %s | %s | %s |\n",
 				m[1], m[3], strings.Join(labels, ", "), stable, m[2])
 		}
 
-		if *updateMetrics {
-			if err := os.WriteFile(file, want, 0o644); err != nil {
-				t.Fatal(err)
-			}
-		}
-		if got, err := os.ReadFile(file); err != nil || string(got) != string(want) {
-			t.Errorf("%s is out of date (%v): run %s", file, err, command)
-		}
+		golden.CheckGenerated(t, "../../docs/metrics.md", string(page))
 	})
 }
 

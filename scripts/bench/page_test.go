@@ -8,6 +8,8 @@ import (
 	"strings"
 	"testing"
 	"time"
+
+	"github.com/pullonce/pullonce/test/golden"
 )
 
 func TestPerformancePageIsUpToDate(t *testing.T) {
@@ -21,10 +23,8 @@ func TestPerformancePageIsUpToDate(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	for name, want := range files {
-		if got, _ := os.ReadFile(filepath.Join(docs, name)); string(got) != want {
-			t.Errorf("docs/%s is out of date: run make performance", name)
-		}
+	for name, text := range files {
+		golden.Check(t, filepath.Join(docs, name), text, `run "make performance" to update it`)
 	}
 }
 

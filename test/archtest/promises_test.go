@@ -1,7 +1,6 @@
 package archtest_test
 
 import (
-	"flag"
 	"fmt"
 	"go/ast"
 	"os"
@@ -9,9 +8,9 @@ import (
 	"slices"
 	"strings"
 	"testing"
-)
 
-var update = flag.Bool("update", false, "regenerate test/PROMISES.md")
+	"github.com/pullonce/pullonce/test/golden"
+)
 
 // promises summarizes the project's guarantees. Test comments refer to them by position, starting at P1.
 var promises = []string{
@@ -47,7 +46,7 @@ var promises = []string{
 const promisesHeader = `# Promises and their tests
 
 A test is listed here if its doc comment mentions the promise, for example "(P5)". To regenerate this file, run
-` + "`go test ./test/archtest -run Promise -update`.\n"
+` + "`make generate`.\n"
 
 func TestPromiseListIsCompleteAndUpToDate(t *testing.T) {
 	files, err := parseTree(os.DirFS("../.."))
@@ -66,15 +65,7 @@ func TestPromiseListIsCompleteAndUpToDate(t *testing.T) {
 		fmt.Fprintf(&text, "\n## %s %s\n\n%s", name, promise, strings.Join(tests, ""))
 	}
 
-	const path = "../PROMISES.md"
-	if *update {
-		if err := os.WriteFile(path, []byte(text.String()), 0o644); err != nil {
-			t.Fatal(err)
-		}
-	}
-	if stored, _ := os.ReadFile(path); string(stored) != text.String() {
-		t.Error("test/PROMISES.md is out of date: run go test ./test/archtest -run Promise -update")
-	}
+	golden.CheckGenerated(t, "../PROMISES.md", text.String())
 }
 
 // testsMentioning returns a Markdown list item for each test whose doc comment contains word.

@@ -3,9 +3,7 @@ package state
 import (
 	"bytes"
 	"encoding/hex"
-	"flag"
 	"fmt"
-	"os"
 	"path/filepath"
 	"testing"
 	"time"
@@ -13,9 +11,8 @@ import (
 	"github.com/hashicorp/raft"
 
 	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/test/golden"
 )
-
-var update = flag.Bool("update", false, "rewrite the golden files (a format change can make existing data unreadable)")
 
 // sampleCommands returns at least one command of every type.
 func sampleCommands() []Command {
@@ -63,19 +60,7 @@ func sampleCommands() []Command {
 func checkGolden(t *testing.T, name string, got []byte) {
 	t.Helper()
 	path := filepath.Join("testdata", name)
-	if *update {
-		if err := os.WriteFile(path, got, 0o644); err != nil {
-			t.Fatal(err)
-		}
-	}
-
-	want, err := os.ReadFile(path)
-	if err != nil {
-		t.Fatal(err)
-	}
-	if !bytes.Equal(got, want) {
-		t.Errorf("output differs from golden file %s; got:\n%s\nwant:\n%s", name, got, want)
-	}
+	golden.Check(t, path, string(got), "use -update only if nodes can still read their existing data")
 }
 
 func TestCommandEncodingMatchesGolden(t *testing.T) {
