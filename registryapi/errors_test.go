@@ -124,7 +124,8 @@ func TestMirrorRejectsPushes(t *testing.T) {
 	for _, push := range []string{
 		"POST /v2/library/app/blobs/uploads/",
 		"POST /v2/library/app/blobs/uploads/?mount=" + registrytest.UnknownDigest + "&from=library/other",
-		"PATCH /v2/library/app/blobs/uploads/1", "PUT /v2/library/app/blobs/uploads/1?digest=" + registrytest.UnknownDigest,
+		"PATCH /v2/library/app/blobs/uploads/1",
+		"PUT /v2/library/app/blobs/uploads/1?digest=" + registrytest.UnknownDigest,
 		"PUT /v2/library/app/manifests/1", "DELETE /v2/library/app/manifests/" + registrytest.UnknownDigest,
 		"DELETE /v2/library/app/blobs/" + registrytest.UnknownDigest,
 		"OPTIONS /v2/", "BREW /v2/coffee",

@@ -22,7 +22,9 @@ func FuzzRequest(f *testing.F) {
 	for _, target := range []string{
 		"/v2/", "/v2/library/app/manifests/1?ns=docker.io", "/v2/app/blobs/" + img.Layers[0].Digest.String(),
 		"/v2/app/tags/list?n=1&last=a",
-		"/v2/app/referrers/" + registrytest.UnknownDigest + "?artifactType=a/b", "/v2/_catalog", "/v2/%2e%2e/x/manifests/1",
+		"/v2/app/referrers/" + registrytest.UnknownDigest + "?artifactType=a/b",
+		"/v2/_catalog",
+		"/v2/%2e%2e/x/manifests/1",
 		"/v2/a%2Fb/manifests/1", "*", "http://x/v2/",
 	} {
 		f.Add("GET", target, "bytes=0-1", `"x"`, "*/*", "localhost:5000")

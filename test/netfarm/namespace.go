@@ -24,8 +24,8 @@ const (
 	namePrefix = "pf-"
 )
 
-// CheckPrerequisites returns an error if the process is not running as root or a required program is not installed. It checks the
-// given programs in addition to those that New needs.
+// CheckPrerequisites returns an error if the process is not running as root or a required program is not installed. It
+// checks the given programs in addition to those that New needs.
 func CheckPrerequisites(programs ...string) error {
 	if os.Geteuid() != 0 {
 		return errors.New("network namespaces require root")

@@ -29,8 +29,8 @@ func SetPermissions(t *testing.T, f *Farm, document string) {
 	})
 }
 
-// RelayRequest relays a request to a server, as an agent does. It returns the HTTP status, or 0 if the RPC fails. creds is
-// "user:password" or empty.
+// RelayRequest relays a request to a server, as an agent does. It returns the HTTP status, or 0 if the RPC fails. creds
+// is "user:password" or empty.
 func RelayRequest(ctx context.Context, server *attacker.Target, creds, method, uri string, body []byte) int {
 	head := &relaypb.PassRequest_Head{
 		Method:        method,

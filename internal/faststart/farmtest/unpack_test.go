@@ -123,7 +123,8 @@ func TestUnpackRepeatsAfterEviction(t *testing.T) {
 		seed := uint64(2900)
 		f.Eventually("the layer to be evicted and unpacked again", func() bool {
 			seed++
-			for _, layer := range testfarm.BuildGzipImage(t, f, "team/other", seed, 4<<20, 4<<20, 4<<20, 4<<20, 4<<20).Layers {
+			otherImage := testfarm.BuildGzipImage(t, f, "team/other", seed, 4<<20, 4<<20, 4<<20, 4<<20, 4<<20)
+			for _, layer := range otherImage.Layers {
 				if err := n.Pull(t.Context(), "team/other", layer.Digest); err != nil {
 					t.Fatal(err)
 				}

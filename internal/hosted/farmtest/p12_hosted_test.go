@@ -58,7 +58,8 @@ func TestCompromisedAgentCannotBypassAuth(t *testing.T) {
 			{http.MethodHead, v2 + "/blobs/" + layer, nil},
 		} {
 			for creds, want := range map[string]int{"": http.StatusUnauthorized, "bob:b": http.StatusForbidden} {
-				if got := testfarm.RelayRequest(ctx, target, creds, change.method, change.uri, change.body); got != want {
+				got := testfarm.RelayRequest(ctx, target, creds, change.method, change.uri, change.body)
+				if got != want {
 					t.Errorf("%s %s with credentials %q = %d; want %d", change.method, change.uri, creds, got, want)
 				}
 			}

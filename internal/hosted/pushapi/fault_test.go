@@ -447,7 +447,8 @@ func FuzzPush(f *testing.F) {
 		"/v2/farm.internal/a/blobs/uploads/?mount=" + registrytest.UnknownDigest + "&from=x",
 		"/v2/a/blobs/uploads/?ns=farm.internal&digest-algorithm=sha512",
 		"/v2/farm.internal/a/blobs/uploads/aaaaaaaaaaaaaaaaaaaaaaaaaa?digest=" + registrytest.UnknownDigest,
-		"/v2/farm.internal/a/manifests/x", "/v2/farm.internal/a/manifests/" + registrytest.UnknownDigest + "?tag=a&tag=b",
+		"/v2/farm.internal/a/manifests/x",
+		"/v2/farm.internal/a/manifests/" + registrytest.UnknownDigest + "?tag=a&tag=b",
 		"/v2/farm.internal/a/blobs/" + registrytest.UnknownDigest, "/v2/_catalog?n=1",
 	} {
 		for _, method := range []string{"POST", "PATCH", "PUT", "DELETE", "GET"} {

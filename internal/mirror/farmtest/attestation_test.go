@@ -166,7 +166,8 @@ func TestAttestationDownloadIsRetried(t *testing.T) {
 		})
 
 		testfarm.WarmAll(t, f, testfarm.WebStable, testfarm.Hour)
-		if r := testfarm.RunImageCommand(t, f, imageapi.SetPin, testfarm.WebStable, imageapi.Request{}); len(r.Failed) > 0 {
+		r := testfarm.RunImageCommand(t, f, imageapi.SetPin, testfarm.WebStable, imageapi.Request{})
+		if len(r.Failed) > 0 {
 			t.Errorf("SetPin failed on %+v; want no failures", r.Failed)
 		}
 

@@ -226,7 +226,8 @@ func TestBlockRemovesPinsAndWarmupJobs(t *testing.T) {
 		f.Eventually("the engine's pull to be cancelled", func() bool {
 			return !unaffected.MayPull(testfarm.WebImageRef(bad))
 		})
-		if r := testfarm.RunImageCommand(t, f, imageapi.List, "", imageapi.Request{}); len(r.Pins) > 0 || len(r.Blocks) != 1 {
+		r := testfarm.RunImageCommand(t, f, imageapi.List, "", imageapi.Request{})
+		if len(r.Pins) > 0 || len(r.Blocks) != 1 {
 			t.Errorf("list returned pins %v and blocks %v; want no pins and one block", r.Pins, r.Blocks)
 		}
 		wantBlockedError(t, "pinning the index", tryCommand(t, f.Nodes[0], imageapi.SetPin, testfarm.Web+":multi"))
