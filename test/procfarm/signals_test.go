@@ -99,11 +99,38 @@ func TestSystemPullSurvivesNodeFailure(t *testing.T) {
 			<-pulls[victim]
 			if c.owner {
 				checkOthersFetchedHalf(t, f, owner, size)
-			} else if got := h.Stats().BlobBytes; got != size {
-				t.Errorf("upstream sent %d bytes; want %d", got, size)
+				return
+			}
+
+			// On an overloaded machine, the owner can be slow enough that its successor runs a short trial download.
+			limit := int64(size)
+			if ranTrial(t, f, victim) {
+				limit += size / 20
+			}
+			if got := h.Stats().BlobBytes; got < size || got > limit {
+				t.Errorf("upstream sent %d bytes; want %d to %d", got, size, limit)
 			}
 		})
 	}
+}
+
+// ranTrial reports whether any node except the stopped one has started a speculative upstream download.
+func ranTrial(t *testing.T, f *procfarm.Farm, stopped *procfarm.Node) bool {
+	t.Helper()
+	for _, n := range f.Nodes {
+		if n == stopped {
+			continue
+		}
+
+		metrics, err := n.Metrics(t.Context())
+		if err != nil {
+			t.Fatal(err)
+		}
+		if metrics["p2pd_transfer_trial_fetches_total"] > 0 {
+			return true
+		}
+	}
+	return false
 }
 
 // The node that downloads a blob from the upstream is paused, as during a virtual machine migration, while the other
