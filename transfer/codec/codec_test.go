@@ -2,6 +2,7 @@ package codec
 
 import (
 	"bytes"
+	"strings"
 	"testing"
 
 	"google.golang.org/protobuf/proto"
@@ -32,15 +33,19 @@ func FuzzDecodeList(f *testing.F) {
 	})
 }
 
-// A peer must not be able to choose a piece size so small that the piece list exceeds the message size limit.
+// A peer must not be able to inflate a piece list by choosing tiny pieces. The same number of large pieces is valid.
 func TestDecodeListRejectsTooManyTinyPieces(t *testing.T) {
 	for _, algorithm := range []string{oci.SHA256, oci.SHA512} {
 		d := oci.FromBytes(algorithm, []byte("blob"))
 		pieces := int64(peers.MaxMessage / d.New().Size())
 		for pieceSize, want := range map[int64]bool{piece.MinSize: false, piece.MaxSize: true} {
 			h := piece.Header{Digest: d, Size: pieces * pieceSize, PieceSize: pieceSize}
-			if _, err := DecodeList(EncodeHeader(h)); (err == nil) != want {
+			_, err := DecodeList(EncodeHeader(h))
+			if (err == nil) != want {
 				t.Errorf("DecodeList(%d pieces of %d bytes) = %v; want success = %v", pieces, pieceSize, err, want)
+			}
+			if err != nil && !strings.Contains(err.Error(), "too many small pieces") {
+				t.Errorf("DecodeList() = %v; want an error about too many small pieces", err)
 			}
 		}
 	}

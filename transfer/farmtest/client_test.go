@@ -181,13 +181,13 @@ func TestAbandonedDownload(t *testing.T) {
 	t.Run("continues if nearly complete", func(t *testing.T) {
 		testfarm.Test(t, func(t *testing.T) {
 			f := testfarm.Start(t, testfarm.Options{Servers: 1})
-			const size = 8 * mib
+			const size = 10 * mib
 			n := f.Nodes[0]
 			d := testfarm.PutBlob(t, f, 204, size, "library/nearly")
-			testfarm.SlowDown(f, d, mib/8)
+			testfarm.SlowDown(f, d, mib/24) // the last piece takes longer than timing.Linger
 
 			r := open(t, n, "library/nearly", d)
-			r.read(t, size*94/100)
+			r.read(t, size-mib)
 			_ = r.conn.Close()
 			f.Eventually("the download to complete", func() bool { return testfarm.UpstreamBytes(f, d) == size })
 

@@ -49,18 +49,24 @@ func TestHungDiskDoesNotBlockFarm(t *testing.T) {
 
 		waitForOwnClient()
 
-		hasDiskWarning := func() bool {
+		hasDiskWarning := func() (bool, error) {
 			s, err := f.Agents()[0].Admin().Status(t.Context(), 0)
-			return err != nil || slices.ContainsFunc(s.Warnings, func(w adminapi.Warning) bool {
+			if err != nil {
+				return false, err
+			}
+			return slices.ContainsFunc(s.Warnings, func(w adminapi.Warning) bool {
 				return w.Member == bad.ID() && w.Degrades && strings.Contains(w.Text, "is unresponsive")
-			})
+			}), nil
 		}
-		if !hasDiskWarning() {
-			t.Error("Status() has no warning about the unresponsive disk; want one")
+		if warned, err := hasDiskWarning(); !warned {
+			t.Errorf("Status() has no warning about the unresponsive disk (error: %v); want one", err)
 		}
 
 		bad.Disk.Repair()
-		f.Eventually("the disk warning to clear", func() bool { return !hasDiskWarning() })
+		f.Eventually("the disk warning to clear", func() bool {
+			warned, err := hasDiskWarning()
+			return err == nil && !warned
+		})
 	})
 }
 

@@ -102,6 +102,8 @@ type forger struct {
 	script    atomic.Pointer[script]
 	known     sync.Map     // IDs of the nodes that have called Announce
 	responses atomic.Int64 // number of responses that contained a piece list or data
+	ranges    atomic.Int64 // number of Range calls that requested data
+	scatters  atomic.Int64 // number of Scatter calls
 }
 
 // startForger starts a farm with one server and two agents. A forger uses the last agent's certificate to handle that
@@ -295,6 +297,10 @@ func (a *forger) Piece(_ context.Context, q *transferpb.PieceRequest) (*transfer
 
 func (a *forger) Range(_ context.Context, q *transferpb.RangeRequest) (*transferpb.PieceReply, error) {
 	a.responses.Add(1)
+	if q.GetLength() > 0 {
+		a.ranges.Add(1)
+	}
+
 	reply := &transferpb.PieceReply{Status: transferpb.PieceReply_STATUS_OK, Data: make([]byte, q.GetLength())}
 	if from := a.script.Load().ranges; from != nil {
 		reply.Size = int64(len(from))
@@ -305,6 +311,7 @@ func (a *forger) Range(_ context.Context, q *transferpb.RangeRequest) (*transfer
 
 // Scatter never replies.
 func (a *forger) Scatter(ctx context.Context, _ *transferpb.ScatterRequest) (*transferpb.ScatterReply, error) {
+	a.scatters.Add(1)
 	<-ctx.Done()
 	return nil, ctx.Err()
 }

@@ -41,6 +41,9 @@ func TestPullWaitsForHolderIfUpstreamFails(t *testing.T) {
 		defer testfarm.StartPulls(t, testfarm.BlobPull(t, first), f.Others(holder)...)()
 		time.Sleep(2 * time.Second)
 		testfarm.PullAt(t, testfarm.AppRepo, second, client)
+		if f.Hub.Stats().Faulted == 0 {
+			t.Error("no upstream request hit the fault; want at least one")
+		}
 	})
 }
 
@@ -66,6 +69,7 @@ func TestPullSurvivesFailureInOtherRepo(t *testing.T) {
 					return nil
 				}, f.Nodes[0])()
 				time.Sleep(50 * time.Millisecond)
+				f.Eventually("the first download to hit the fault", func() bool { return f.Hub.Stats().Faulted > 0 })
 				testfarm.PullAt(t, testfarm.AppRepo, d, f.Nodes[1])
 			})
 		})
@@ -124,6 +128,9 @@ func TestFullDiskHostSwitchesBackToOwner(t *testing.T) {
 		disconnectFor(owner, 5*time.Second)
 		defer testfarm.StartPulls(t, testfarm.BlobPull(t, d), n)()
 		time.Sleep(8 * time.Second)
+		if got := n.Transfer().UpstreamBytes; got == 0 || got >= 12*mib {
+			t.Errorf("host received %d bytes from the upstream before the partition; want part of the blob", got)
+		}
 		f.Network.Partition(n.Host, f.HubHost)
 	})
 }

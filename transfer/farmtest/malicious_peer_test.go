@@ -200,6 +200,9 @@ func TestForgedListHeaderKeepsBlobUsable(t *testing.T) {
 				f.Eventually("the blob to be stored", func() bool {
 					return holder.MustStatus().Store.Bytes >= int64(c.size)
 				})
+				if a.responses.Load() == 0 {
+					t.Error("forger served no requests; want at least one")
+				}
 
 				a.server.Stop()
 				holder.Restart()
@@ -331,6 +334,9 @@ func TestScatterToHungPeerDoesNotBlockOthers(t *testing.T) {
 			}
 			<-ctx.Done()
 			cancel()
+		}
+		if a.scatters.Load() == 0 {
+			t.Error("forger received no Scatter calls; want at least one")
 		}
 
 		testfarm.PullAt(t, testfarm.AppRepo, d, f.Nodes[1])

@@ -165,7 +165,7 @@ func TestRPCForPrivateBlobRequiresToken(t *testing.T) {
 		for _, mode := range []transferpb.RangeRequest_Mode{
 			transferpb.RangeRequest_MODE_IN_ORDER, transferpb.RangeRequest_MODE_UPSTREAM,
 		} {
-			_, _ = target.Transfer.Range(t.Context(), &transferpb.RangeRequest{
+			reply, err := target.Transfer.Range(t.Context(), &transferpb.RangeRequest{
 				Digest:     d.String(),
 				Upstream:   oci.DockerHub,
 				Repository: testfarm.SecretRepo,
@@ -175,6 +175,10 @@ func TestRPCForPrivateBlobRequiresToken(t *testing.T) {
 				Node:       agent.ID(),
 				Mode:       mode,
 			})
+			if err != nil || reply.GetError() == nil || len(reply.GetData()) > 0 {
+				t.Errorf("Range(%v) = %d bytes, reply error %v, RPC error %v; want only a reply error",
+					mode, len(reply.GetData()), reply.GetError(), err)
+			}
 		}
 
 		time.Sleep(time.Minute)
@@ -231,8 +235,8 @@ func TestRPCCannotLinkBlobToHostedRepo(t *testing.T) {
 		server.Stop()
 		for _, d := range blobs {
 			got := testfarm.StatusOf(t, owner, http.MethodGet, "farm.internal/team/app/blobs/"+d.String())
-			if got == http.StatusOK {
-				t.Errorf("GET %s from the hosted repository = 200; want an error status", d)
+			if got != http.StatusServiceUnavailable {
+				t.Errorf("GET %s from the hosted repository = %d; want 503", d, got)
 			}
 		}
 	})

@@ -18,7 +18,7 @@ func TestPassThroughRejectsCorruptUpstream(t *testing.T) {
 		d := testfarm.PutData(t, f, testfarm.AppRepo, data)
 		f.Hub.MustFault(hub.Fault{Kind: hub.Blob, Method: http.MethodGet, Do: hub.FlipAt, At: mib + 1})
 
-		if err := getWhole(f.Nodes[0], data); err == nil || errors.Is(err, testfarm.ErrCorruptData) {
+		if err := getWhole(f.Nodes[0], data); !errors.Is(err, io.ErrUnexpectedEOF) {
 			t.Errorf("GET corrupt blob = %v; want an aborted response", err)
 		}
 		if got := testfarm.UpstreamBytes(f, d); got <= mib+1 {
@@ -43,8 +43,8 @@ func TestPassThroughRejectsForgedRanges(t *testing.T) {
 		f.Settle()
 
 		retryUntilOK(t, f, "forged ranges", func() error { return getWhole(full, data) })
-		if a.responses.Load() == 0 {
-			t.Error("forger served no requests; want at least one")
+		if a.ranges.Load() == 0 {
+			t.Error("forger served no ranges; want at least one")
 		}
 	})
 }

@@ -277,6 +277,9 @@ func TestRangeWhenUpstreamIgnoresRanges(t *testing.T) {
 		if got := testfarm.UpstreamBytes(f, d); got > size+12*mib {
 			t.Errorf("upstream sent %d bytes for 6 ranges of a %d-byte blob; want at most 12 MiB extra", got, size)
 		}
+		if got := testfarm.UpstreamBytes(f, d); got <= 39*mib {
+			t.Errorf("upstream sent %d bytes; want more than 39 MiB, the offset of the last range", got)
+		}
 	})
 }
 

@@ -133,7 +133,11 @@ func TestSlowHolderServesIfUpstreamFails(t *testing.T) {
 			fault.Method = http.MethodGet
 			fault.Ref = d.String()
 			f.Hub.MustFault(fault)
+			before := f.Hub.Stats().Faulted
 			testfarm.PullAt(t, testfarm.AppRepo, d, f.Others(holder)...)
+			if f.Hub.Stats().Faulted == before {
+				t.Errorf("no upstream request hit the %v fault; want at least one", fault.Do)
+			}
 		}
 	})
 }

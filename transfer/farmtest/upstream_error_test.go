@@ -9,7 +9,7 @@ import (
 	"github.com/pullonce/pullonce/test/testfarm"
 )
 
-// If the upstream keeps returning 502 for a blob, the farm gives up after two nodes have exhausted their retries.
+// If the upstream keeps returning 502 for a blob, the farm gives up after 6 to 10 requests in total.
 func TestUpstreamErrorRetriesAreLimited(t *testing.T) {
 	t.Parallel()
 	for name, method := range map[string]string{"GET fails": http.MethodGet, "HEAD and GET fail": ""} {

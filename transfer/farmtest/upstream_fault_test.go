@@ -222,8 +222,8 @@ func TestCorruptUpstreamDataFailsPull(t *testing.T) {
 							t.Errorf("GET corrupt blob on %s = 200 with a complete %d-byte body; want an error",
 								n.ID(), r.Size)
 						}
-						if r.Status == 0 ||
-							r.Status == http.StatusNotFound || r.Status == http.StatusInternalServerError {
+						if r.Status != http.StatusOK &&
+							r.Status != http.StatusBadGateway && r.Status != http.StatusServiceUnavailable {
 							t.Errorf("GET on %s = %d %s, %v; want 502, 503 or a truncated body",
 								n.ID(), r.Status, r.Body, r.Err)
 						}

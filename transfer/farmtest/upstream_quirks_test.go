@@ -55,6 +55,9 @@ func TestPullWhenUpstreamRejectsHEAD(t *testing.T) {
 						t.Error(err)
 					}
 				}
+				if f.Hub.Stats().Faulted == 0 {
+					t.Error("no upstream request hit the fault; want at least one")
+				}
 			})
 		})
 	}

@@ -27,8 +27,8 @@ func TestZoneReceivesBlobOnce(t *testing.T) {
 		for _, n := range f.Nodes {
 			crossing += n.Transfer().CrossZoneBytes
 		}
-		if got := float64(crossing) / size / (zones - 1); got > 1.1 {
-			t.Errorf("%.3f copies of the blob were sent between %d zones; want at most 1.1 per receiving zone",
+		if got := float64(crossing) / size / (zones - 1); got < 0.9 || got > 1.1 {
+			t.Errorf("%.3f copies of the blob were sent between %d zones; want 0.9 to 1.1 per receiving zone",
 				got, zones)
 		}
 		if got := testfarm.UpstreamBytes(f, d); got != size {

@@ -63,6 +63,20 @@ func TestReadQueuePrioritizesClientRequests(t *testing.T) {
 		if len(p.running) != 1 || len(p.waiting) != 0 {
 			t.Errorf("queue has %d running and %d waiting downloads; want 1 and 0", len(p.running), len(p.waiting))
 		}
+
+		// Fill the upstream's slots, so that a prefetch and a later client download compete for the next free one.
+		var last *queuedBlob
+		for range p.perUpstream - 1 {
+			last = enqueue(t.Context(), p, "a", true)
+		}
+		prefetch := enqueue(t.Context(), p, "a", false)
+		client := enqueue(t.Context(), p, "a", true)
+		last.leave()
+		synctest.Wait()
+		if !client.admitted || prefetch.admitted {
+			t.Errorf("with one free slot: client admitted = %v, earlier prefetch admitted = %v; want true, false",
+				client.admitted, prefetch.admitted)
+		}
 	})
 }
 

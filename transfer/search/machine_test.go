@@ -44,7 +44,7 @@ func TestSearchStartsSources(t *testing.T) {
 		},
 		"a local owner is not a fallback": func(s *scenario) {
 			s.order = "self a"
-			s.begin().starts("self")
+			s.begin().starts("self").with(Attempt{})
 		},
 		"an isolated owner is a fallback": func(s *scenario) {
 			s.order = "self a"

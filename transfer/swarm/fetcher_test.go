@@ -444,8 +444,16 @@ func TestFetcherDegradedPeerCannotUseAllSlots(t *testing.T) {
 	f.SetDegraded(slow, true)
 
 	f.Busy(healthy, 0, 0, 10*ms)
+	requests := 0
 	for now := time.Duration(0); now < 10*ms; now += ms {
-		f.Next(now, count)
+		for _, r := range f.Next(now, count) {
+			if r.Peer == slow {
+				requests++
+			}
+		}
+	}
+	if requests == 0 {
+		t.Error("degraded peer received no requests while the healthy peer was busy; want at least one")
 	}
 
 	if got := f.Next(10*ms, 1); len(got) != 1 || got[0].Peer != healthy {

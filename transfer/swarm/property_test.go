@@ -65,7 +65,7 @@ func (m *model) step(op, arg byte) {
 	case 5:
 		m.f.SetWanted(i, i+3)
 	case 6:
-		if m.f.Expect(i, m.now) == m.stored.Has(i) && m.stored.Has(i) {
+		if m.f.Expect(i, m.now) && m.stored.Has(i) {
 			m.t.Errorf("Expect(%d) = true for a stored piece; want false", i)
 		}
 	case 7:

@@ -84,7 +84,7 @@ func TestRosterConnectsLargeSwarm(t *testing.T) {
 	}
 }
 
-// The owner pushes pieces only to nodes that join as targets, which excludes nodes in other zones (P11).
+// A node that joins becomes a Seeder target only if isTarget is set. Zone-aware scattering relies on this (P11).
 func TestRosterJoinSetsSeederTargets(t *testing.T) {
 	r := newRoster()
 	r.Join(1, false, nil, 8)
@@ -97,7 +97,7 @@ func TestRosterJoinSetsSeederTargets(t *testing.T) {
 	}
 }
 
-// Missing returns only the pieces that no member has, so a new owner downloads nothing twice after a failover (P1).
+// Missing returns only the pieces that no member has. A new owner relies on this after a failover (P1).
 func TestRosterReportsMissingPieces(t *testing.T) {
 	r := newRoster()
 	r.Join(1, true, bitmap(64, 0, 1, 2), 8)

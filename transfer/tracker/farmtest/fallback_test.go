@@ -14,7 +14,8 @@ import (
 	"github.com/pullonce/pullonce/test/testfarm"
 )
 
-// During an upstream outage, a burst of client requests causes only a few direct upstream requests from each node.
+// During an upstream outage, a burst of client requests gets 503 responses. Each node counts at most four fallbacks,
+// plus one for each second that the burst takes.
 func TestFallbackIsLimitedDuringOutage(t *testing.T) {
 	t.Parallel()
 	d := oci.FromBytes(oci.SHA256, testfarm.RandomBytes(890, 3000))
@@ -68,14 +69,14 @@ func TestFailoverWhenOwnerCannotReachUpstream(t *testing.T) {
 			}
 		}})
 
-		owned := 0
-		for seed := range uint64(20) {
+		// Continue until node 0 has owned both a repository and a blob.
+		var ownedRepo, ownedBlob bool
+		for seed := uint64(0); seed < 20 || !ownedRepo || !ownedBlob; seed++ {
 			repo := oci.Repository{Upstream: oci.DockerHub, Path: fmt.Sprintf("library/stuck%d", seed)}
 			i := testfarm.PutImage(t, f, 900+seed, repo.Path, "latest", 3000)
 			d := oci.MustDigest(i.Layers[0].Digest.String())
-			if f.OwnerOfRepository(repo) == f.Nodes[0] || f.Owner(d) == f.Nodes[0] {
-				owned++
-			}
+			ownedRepo = ownedRepo || f.OwnerOfRepository(repo) == f.Nodes[0]
+			ownedBlob = ownedBlob || f.Owner(d) == f.Nodes[0]
 
 			for k := range 2 { // node 0 cannot reach the upstream, but node 1 can
 				n := f.Nodes[k]
@@ -93,10 +94,6 @@ func TestFailoverWhenOwnerCannotReachUpstream(t *testing.T) {
 					t.Errorf("GET tag list on node %d = %d %s; want 200", k, r.Status, r.Body)
 				}
 			}
-		}
-
-		if owned == 0 {
-			t.Fatal("test setup: the node without upstream access owns no repository or blob; want at least one")
 		}
 	})
 }
@@ -135,6 +132,9 @@ func TestFallbackWhenNoPeerReachesUpstream(t *testing.T) {
 				if r.Status != want {
 					t.Errorf("GET manifest when no peer can reach the upstream = %d %s; want %d",
 						r.Status, r.Body, want)
+				}
+				if got := f.Nodes[0].Transfer().Fallbacks; (got > 0) != allowFallback {
+					t.Errorf("Fallbacks = %d; want nonzero = %v", got, allowFallback)
 				}
 			})
 		})

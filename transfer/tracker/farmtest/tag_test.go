@@ -1,7 +1,9 @@
 package farmtest
 
 import (
+	"fmt"
 	"net/http"
+	"slices"
 	"testing"
 	"time"
 
@@ -84,22 +86,37 @@ func TestTagNotServedAfterUpstreamDeletion(t *testing.T) {
 func TestTagListServedFromPeerDuringOutage(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 4, Change: testfarm.TagTTL(1)})
-		testfarm.PutImage(t, f, 885, "library/listed", "one", 3000)
-		const path = "library/listed/tags/list"
-		want := f.Nodes[0].Request(t.Context(), http.MethodGet, path)
-		if want.Status != http.StatusOK {
-			t.Fatalf("GET %s = %d %s; want 200", path, want.Status, want.Body)
+		sums := map[string]string{}
+		for k := range 50 { // about a third of the repositories will move to the new nodes
+			repo := fmt.Sprint("library/listed", k)
+			testfarm.PutImage(t, f, 885, repo, "one", 3000)
+			path := repo + "/tags/list"
+			want := f.Nodes[0].Request(t.Context(), http.MethodGet, path)
+			if want.Status != http.StatusOK {
+				t.Fatalf("GET %s = %d %s; want 200", path, want.Status, want.Body)
+			}
+			sums[repo] = want.Sum
 		}
 
 		f.Hub.MustFault(hub.Fault{Do: hub.Refuse})
-		f.Add(nil)
-		f.Add(nil)
+		added := []*testfarm.Node{f.Add(nil), f.Add(nil)}
 		f.Settle()
 		time.Sleep(testfarm.MirrorTagTTL)
 
+		var moved string
+		for repo := range sums {
+			if slices.Contains(added, f.OwnerOfRepository(hubRepository(repo))) {
+				moved = repo
+			}
+		}
+		if moved == "" {
+			t.Fatal("test setup: the new nodes own no repository; want at least one")
+		}
+
+		path := moved + "/tags/list"
 		for _, n := range f.Nodes {
 			r := n.Request(t.Context(), http.MethodGet, path)
-			if r.Status != http.StatusOK || r.Sum != want.Sum || r.Header.Get("Warning") == "" {
+			if r.Status != http.StatusOK || r.Sum != sums[moved] || r.Header.Get("Warning") == "" {
 				t.Errorf("GET %s on %s = %d %s, Warning %q; want the cached tag list with a Warning header",
 					path, n.ID(), r.Status, r.Body, r.Header.Get("Warning"))
 			}
