@@ -181,6 +181,9 @@ func TestStreamResumesAtExactOffset(t *testing.T) {
 			t.Fatal(err)
 		}
 		checkBytes(t, "stream", got, data)
+		if n := h.Stats().Faulted; n != 1 {
+			t.Errorf("upstream truncated %d responses at byte %d; want 1", n, at)
+		}
 
 		sent := h.Stats().Blobs[d.String()]
 		if sent.Bytes != int64(len(data)) || s.Size() != int64(len(data)) {
@@ -246,6 +249,9 @@ func TestStreamWithoutRangeSupport(t *testing.T) {
 		t.Fatal(err)
 	}
 	checkBytes(t, "download restarted after truncation", got, data)
+	if got := c.Stats().Reread; got != 2000 {
+		t.Errorf("Stats().Reread = %d; want 2000, including the 1000 bytes before the truncation", got)
+	}
 }
 
 func TestRetryRecoversFromTransientErrors(t *testing.T) {

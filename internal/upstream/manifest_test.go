@@ -235,9 +235,7 @@ func TestReferrersMergesPages(t *testing.T) {
 		page := q.URL.Query().Get("page")
 		w.Header().Set("Content-Type", oci.MediaTypeOCIIndex)
 		w.Header().Set("OCI-Filters-Applied", "artifactType")
-		if q.URL.Query().Get("endless") != "" {
-			w.Header().Set("Link", `<?endless=1>; rel="next"`)
-		} else if page != "2" {
+		if page != "2" {
 			w.Header().Set("Link", fmt.Sprintf(`<%s?artifactType=a&page=2>; rel="next"`, q.URL.Path))
 		}
 		fmt.Fprintf(w, `{"schemaVersion":2,"manifests":[{"digest":"page%s","extra":{"kept":true}}]}`, page)
@@ -246,7 +244,8 @@ func TestReferrersMergesPages(t *testing.T) {
 
 	got, filtered, err := c.Referrers(t.Context(), repo, digestOf(nil), "a")
 	all := entries(t, got)
-	if err != nil || !filtered || len(all) != 2 || string(all[1]) != `{"digest":"page2","extra":{"kept":true}}` {
+	if err != nil || !filtered || len(all) != 2 || string(all[0]) != `{"digest":"page","extra":{"kept":true}}` ||
+		string(all[1]) != `{"digest":"page2","extra":{"kept":true}}` {
 		t.Errorf("Referrers = %s, %v, %v; want both pages, filtered", got, filtered, err)
 	}
 

@@ -156,14 +156,14 @@ func TestRedirectToOtherOriginOmitsToken(t *testing.T) {
 
 func TestRedirectLoopOrInvalidTargetFails(t *testing.T) {
 	for location, wantRequests := range map[string]int{
-		"/v2/loop":                      6, // The client sends the initial request and follows 5 redirects.
-		"ftp://127.0.0.1/x":             1,
-		"":                              1,
-		"http://user:secret@127.0.0.1/": 1,
-		"http://%zz/":                   1,
+		"/v2/loop":                 6, // The client sends the initial request and follows 5 redirects.
+		"ftp://127.0.0.1/x":        1,
+		"":                         1,
+		"http://user:secret@HOST/": 1, // HOST is replaced with the registry's address.
+		"http://%zz/":              1,
 	} {
-		r := serve(t, func(w http.ResponseWriter, _ *http.Request) {
-			w.Header()["Location"] = []string{location}
+		r := serve(t, func(w http.ResponseWriter, q *http.Request) {
+			w.Header()["Location"] = []string{strings.ReplaceAll(location, "HOST", q.Host)}
 			w.WriteHeader(http.StatusTemporaryRedirect)
 		})
 		c := client(t, r.URL, nil)

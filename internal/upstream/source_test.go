@@ -17,7 +17,6 @@ import (
 
 	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/internal/upstream"
-	"github.com/pullonce/pullonce/test/hub"
 )
 
 // script writes an executable shell script to dir and returns its path.
@@ -171,8 +170,15 @@ func TestIdentityTokenSentOnlyToTokenService(t *testing.T) {
 		t.Errorf("2 downloads requested %d tokens; want 1", by.Tokens)
 	}
 
-	basic, private, _ := startAuthHub(t, func(cfg *hub.Config) { cfg.Basic = true })
-	c = client(t, basic.URL(), func(cfg *upstream.Config) {
+	basic := serve(t, func(w http.ResponseWriter, q *http.Request) {
+		user, given, _ := q.BasicAuth()
+		if received := fmt.Sprintln(q.URL, q.Header, user, given); strings.Contains(received, password) {
+			t.Errorf("registry received %q; want no identity token", received)
+		}
+		w.Header().Set("WWW-Authenticate", `Basic realm="registry"`)
+		w.WriteHeader(http.StatusUnauthorized)
+	})
+	c = client(t, basic.URL, func(cfg *upstream.Config) {
 		cfg.Credentials = []upstream.Rule{
 			{Match: pattern(t, "*"), Source: upstream.Credentials{Username: "ann", IdentityToken: password}},
 		}

@@ -116,8 +116,9 @@ func TestTLSErrorNotRetriedIfCAsUnchanged(t *testing.T) {
 			cfg.CAFile = file
 			cfg.HostCAFile = os.DevNull
 		})
-		if err := c.Ping(t.Context()); err == nil || c.Stats().Requests != 1 {
-			t.Errorf("Ping with ca_file %q = %v after %d requests; want an error after 1",
+		var certErr *tls.CertificateVerificationError
+		if err := c.Ping(t.Context()); !errors.As(err, &certErr) || c.Stats().Requests != 1 {
+			t.Errorf("Ping with ca_file %q = %v after %d requests; want a certificate error after 1",
 				file, err, c.Stats().Requests)
 		}
 	}

@@ -171,8 +171,7 @@ func TestCorruptManifestIsNotServed(t *testing.T) {
 		for _, n := range f.Nodes {
 			for _, reference := range []string{i.Digest.String(), "latest"} {
 				r := n.Request(t.Context(), http.MethodGet, "library/bent/manifests/"+reference, testfarm.AcceptAll...)
-				if r.Status == http.StatusOK ||
-					r.Status == http.StatusNotFound || r.Status == http.StatusInternalServerError {
+				if r.Status != http.StatusBadGateway && r.Status != http.StatusServiceUnavailable {
 					t.Errorf("GET of corrupt manifest %s at %s = %d %.200s; want 502 or 503",
 						reference, n.ID(), r.Status, r.Body)
 				}

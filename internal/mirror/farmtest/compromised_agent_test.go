@@ -106,8 +106,12 @@ func TestAgentCannotChoosePinnedDigest(t *testing.T) {
 			}
 		}
 
-		for _, i := range testfarm.RunImageCommand(t, a.Farm, imageapi.List, testfarm.WebStable,
-			imageapi.Request{Kind: imageapi.Cached}).Images {
+		listed := testfarm.RunImageCommand(t, a.Farm, imageapi.List, testfarm.WebStable,
+			imageapi.Request{Kind: imageapi.Cached}).Images
+		if len(listed) == 0 {
+			t.Errorf("List(%s) returned no images; want at least one", testfarm.WebStable)
+		}
+		for _, i := range listed {
 			if i.Name.Digest.String() == a.Forged.Digest && i.Name.Tag != "" {
 				t.Errorf("List includes %s; want no tag for the forged manifest", i.Name)
 			}
@@ -151,7 +155,7 @@ func TestAgentCannotExposePrivateLayers(t *testing.T) {
 					if n == f.Nodes[0] && err != nil {
 						t.Fatalf("attacker's query did not reach the server: %v", err)
 					}
-					_, _ = target.Transfer.Range(t.Context(), &transferpb.RangeRequest{
+					_, err = target.Transfer.Range(t.Context(), &transferpb.RangeRequest{
 						Node:       intruder.ID(),
 						Upstream:   oci.DockerHub,
 						Repository: repo,
@@ -161,6 +165,9 @@ func TestAgentCannotExposePrivateLayers(t *testing.T) {
 						Token:      token,
 						Mode:       transferpb.RangeRequest_MODE_UPSTREAM,
 					})
+					if err != nil {
+						t.Fatalf("attacker's range request did not reach %s: %v", n.Name(), err)
+					}
 				}
 			}
 		}

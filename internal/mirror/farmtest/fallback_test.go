@@ -154,6 +154,9 @@ func TestQuotaExhaustionFailsOverToSuccessor(t *testing.T) {
 		})
 
 		for i := 0; m.Hub.Stats().Faulted < 2; i++ {
+			if i == 200 {
+				t.Fatalf("upstream rejected %d requests during %d pulls; want 2", m.Hub.Stats().Faulted, i)
+			}
 			m.Want(200, "", m.Push("", strconv.Itoa(i)), m.Agent)
 		}
 	})

@@ -48,9 +48,9 @@ func TestPolicyStillAppliesDuringOutage(t *testing.T) {
 				testfarm.NoError(m.T, m.Hub.ClearFault(fault))
 				m.failUpstream(503)
 				for kind, name := range names {
-					if m.Get(m.Agent, c.user, name).Status == http.StatusOK {
-						m.T.Errorf("GET of the forbidden image by %s during the outage = 200; want an error status",
-							kind)
+					if r := m.Get(m.Agent, c.user, name); r.Status < http.StatusBadRequest {
+						m.T.Errorf("GET of the forbidden image by %s during the outage = %d, %v; want an error status",
+							kind, r.Status, r.Err)
 					}
 				}
 			})
@@ -149,8 +149,13 @@ func TestUpstreamStaysReachableAfter403(t *testing.T) {
 		f.Hub.MustFault(hub.Fault{Kind: hub.Ping, Do: hub.Reset})
 		f.Hub.MustFault(hub.Fault{Repo: testfarm.SecretRepo, Do: hub.Status, Status: 403})
 
-		f.Agents()[0].Request(t.Context(), http.MethodGet, testfarm.SecretRepo+"/manifests/1")
+		r := f.Agents()[0].Request(t.Context(), http.MethodGet, testfarm.SecretRepo+"/manifests/1")
 		time.Sleep(time.Minute)
+		if faulted := f.Hub.Stats().Faulted; r.Status < http.StatusBadRequest || faulted < 2 {
+			t.Fatalf("GET = %d after %d upstream faults; want an error status after at least 2 (403 and probe)",
+				r.Status, faulted)
+		}
+
 		wantImage(t, f.Agents()[0], testfarm.Web, testfarm.PutImage(t, f, 1, testfarm.Web, "1", 3000))
 	})
 }

@@ -47,8 +47,8 @@ func TestPrefetchKeepsLayersPrivate(t *testing.T) {
 
 			for _, n := range f.Nodes {
 				got := n.Request(t.Context(), http.MethodGet, "broken.example/x/blobs/"+layer.Digest.String())
-				if got.Status == http.StatusOK {
-					t.Errorf("anonymous GET at %s = 200 with %d bytes; want an error", n.Name(), got.Size)
+				if got.Status < http.StatusBadRequest {
+					t.Errorf("anonymous GET at %s = %d, %v; want an error status", n.Name(), got.Status, got.Err)
 				}
 			}
 		}

@@ -6,6 +6,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/pullonce/pullonce/node"
 	"github.com/pullonce/pullonce/test/hub"
 	"github.com/pullonce/pullonce/test/images"
 	"github.com/pullonce/pullonce/test/testfarm"
@@ -101,13 +102,16 @@ func TestPrefetchRequiresImageManifest(t *testing.T) {
 	})
 }
 
+// Layers that the engine already has do not count towards the limit of seven prefetched layers.
 func TestPrefetchSkipsPreviouslyServedLayers(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
-		f := testfarm.Start(t, testfarm.Options{Servers: 2})
-		i := testfarm.PutImage(t, f, 530, "library/given", "latest", mib, mib, mib)
+		f := testfarm.Start(t, testfarm.Options{Servers: 2, Change: func(_ int, c *node.Config) {
+			c.Mirror.SmallLayerMax = kB
+		}})
+		i := testfarm.PutImage(t, f, 530, "library/given", "latest", slices.Repeat([]int64{3 * kB}, 10)...)
 		n := f.Nodes[0]
 
-		for _, l := range i.Layers[:2] { // without a manifest request, these pulls trigger no prefetching
+		for _, l := range i.Layers[1:3] { // without a manifest request, these pulls trigger no prefetching
 			if err := n.Pull(t.Context(), "library/given", l.Digest); err != nil {
 				t.Fatal(err)
 			}
@@ -115,12 +119,12 @@ func TestPrefetchSkipsPreviouslyServedLayers(t *testing.T) {
 
 		before := f.Hub.Stats()
 		testfarm.GetManifest(t, n, "library/given/manifests/latest")
-		if err := n.Pull(t.Context(), "library/given", i.Layers[2].Digest); err != nil {
+		if err := n.Pull(t.Context(), "library/given", i.Layers[0].Digest); err != nil {
 			t.Fatal(err)
 		}
-		time.Sleep(200 * time.Millisecond) // give any prefetches time to start
+		f.Eventually("the last seven layers to be prefetched", func() bool { return startedLayers(f, i) == 10 })
 
-		for _, l := range i.Layers[:2] {
+		for _, l := range i.Layers[1:3] {
 			if got, was := f.Hub.Stats().Blobs[l.Digest.String()], before.Blobs[l.Digest.String()]; got != was {
 				t.Errorf("upstream stats for a previously served layer = %+v; want %+v", got, was)
 			}

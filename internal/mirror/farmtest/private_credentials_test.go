@@ -147,8 +147,9 @@ func TestClientPasswordNotSentToPeers(t *testing.T) {
 				}
 
 				for _, b := range i.Blobs() {
-					if got := testfarm.UpstreamBytes(f, b.Digest); got > b.Size+1<<20 {
-						t.Errorf("upstream sent %d bytes of a %d-byte blob; want at most 1 MiB extra", got, b.Size)
+					limit := b.Size + min(b.Size/2, mib)
+					if got := testfarm.UpstreamBytes(f, b.Digest); got > limit {
+						t.Errorf("upstream sent %d bytes of a %d-byte blob; want at most %d", got, b.Size, limit)
 					}
 				}
 			})

@@ -1,6 +1,7 @@
 package farmtest
 
 import (
+	"bytes"
 	"fmt"
 	"net/http"
 	"testing"
@@ -122,8 +123,8 @@ func TestAccessDependsOnRequestedRepo(t *testing.T) {
 		}
 
 		got := testfarm.UpstreamBytes(f, shared.Layers[0].Digest)
-		if got != 1<<20 && got > shared.Layers[0].Size+1<<20 {
-			t.Errorf("upstream sent %d bytes of a %d-byte blob; want at most 1 MiB extra", got, shared.Layers[0].Size)
+		if got >= 2*shared.Layers[0].Size {
+			t.Errorf("upstream sent %d bytes of a %d-byte blob; want less than two copies", got, shared.Layers[0].Size)
 		}
 	})
 }
@@ -140,17 +141,20 @@ func TestAccessRevocationReachesAllNodes(t *testing.T) {
 		}
 
 		for _, n := range f.Nodes {
-			pullAsAlice(t, f, n, hidden)
+			for _, path := range paths {
+				got := testfarm.StatusOf(t, n, http.MethodGet, testfarm.SecretRepo+path,
+					append(alice, testfarm.AcceptAll...)...)
+				if got != http.StatusOK {
+					t.Fatalf("GET %s at %s as alice = %d; want 200", path, n.Name(), got)
+				}
+			}
 		}
 
 		f.Hub.SetReaders(testfarm.SecretRepo, testfarm.FarmUser)
 		f.Hub.RevokeTokens()
-		for at, n := range f.Nodes {
-			f.Eventually("alice's cached permission to expire", func() bool {
-				return testfarm.StatusOf(t, n, http.MethodGet, testfarm.SecretRepo+paths[0],
-					append(alice, testfarm.AcceptAll...)...) == http.StatusUnauthorized
-			})
+		time.Sleep(2 * testfarm.PermissionTTL)
 
+		for at, n := range f.Nodes {
 			for _, path := range paths {
 				got := testfarm.StatusOf(t, n, http.MethodGet, testfarm.SecretRepo+path,
 					append(alice, testfarm.AcceptAll...)...)
@@ -206,7 +210,7 @@ func TestNewlyPrivateRepoDeniesNewContent(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			testfarm.Test(t, func(t *testing.T) {
 				f := testfarm.PrivateFarm(t, 2, true, nil)
-				testfarm.PutImage(t, f, 4690, testfarm.OpenRepo, "latest", 1<<20)
+				old := testfarm.PutImage(t, f, 4690, testfarm.OpenRepo, "latest", 1<<20)
 				for _, n := range f.Nodes {
 					got := testfarm.StatusOf(t, n, http.MethodGet, testfarm.OpenRepo+"/manifests/latest",
 						testfarm.AcceptAll...)
@@ -223,9 +227,10 @@ func TestNewlyPrivateRepoDeniesNewContent(t *testing.T) {
 					for range 2 {
 						r := n.Request(t.Context(), http.MethodGet, testfarm.OpenRepo+c.path(fresh),
 							testfarm.AcceptAll...)
-						if r.Status == http.StatusOK &&
-							(!c.mayServeOld || r.Header.Get("Docker-Content-Digest") == fresh.Digest.String()) {
-							t.Errorf("anonymous GET of new private content at node %d = 200; want an error", at)
+						servedOld := c.mayServeOld && r.Status == http.StatusOK && bytes.Equal(r.Body, old.Raw)
+						if r.Status != http.StatusUnauthorized && !servedOld {
+							t.Errorf("anonymous GET of new private content at node %d = %d, %v; want 401",
+								at, r.Status, r.Err)
 						}
 					}
 				}

@@ -110,8 +110,9 @@ func TestPrivateRepoRequiresAuthorization(t *testing.T) {
 				}
 
 				for _, b := range i.Blobs() {
-					if got := testfarm.UpstreamBytes(f, b.Digest); got > b.Size+2<<20 {
-						t.Errorf("upstream sent %d bytes of a %d-byte blob; want at most 2 MiB extra", got, b.Size)
+					limit := b.Size + min(b.Size-1, 2*mib)
+					if got := testfarm.UpstreamBytes(f, b.Digest); got > limit {
+						t.Errorf("upstream sent %d bytes of a %d-byte blob; want at most %d", got, b.Size, limit)
 					}
 				}
 			})

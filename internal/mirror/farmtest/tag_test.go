@@ -15,7 +15,7 @@ import (
 // A cached tag causes no upstream requests within tag_ttl. After that, one HEAD revalidates it for the whole farm.
 func TestTagRevalidatedOncePerTTL(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
-		const ttl = 5 * time.Second // long enough for the first 12 requests to finish
+		const ttl = 5 * time.Second // long enough for the first 48 requests to finish
 		f := testfarm.Start(t, testfarm.Options{Servers: 4, Change: testfarm.TagTTL(ttl)})
 		i := testfarm.PutImage(t, f, 400, "library/tagged", "latest", mib)
 
@@ -49,9 +49,11 @@ func TestTagRevalidatedOncePerTTL(t *testing.T) {
 		for range 3 {
 			requestTag()
 		}
+		if took := time.Since(start); took >= ttl {
+			t.Fatalf("requests took %v; want less than tag_ttl, %v", took, ttl)
+		}
 		within := f.Hub.Stats()
-		if time.Since(start) < ttl &&
-			(within.ManifestGets != first.ManifestGets || within.ManifestHeads != first.ManifestHeads) {
+		if within.ManifestGets != first.ManifestGets || within.ManifestHeads != first.ManifestHeads {
 			t.Errorf("upstream received %d more GETs and %d more HEADs within tag_ttl; want none",
 				within.ManifestGets-first.ManifestGets, within.ManifestHeads-first.ManifestHeads)
 		}
@@ -71,7 +73,8 @@ func TestTagRevalidatedOncePerTTL(t *testing.T) {
 
 func TestTagChangesVisibleAfterTTL(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
-		f := testfarm.Start(t, testfarm.Options{Servers: 3, Change: testfarm.TagTTL(100 * time.Millisecond)})
+		const ttl = 100 * time.Millisecond
+		f := testfarm.Start(t, testfarm.Options{Servers: 3, Change: testfarm.TagTTL(ttl)})
 		testfarm.PutImage(t, f, 401, "library/moving", "latest", mib)
 		for _, n := range f.Nodes {
 			if err := testfarm.PullImage(t.Context(), n, "library/moving", "latest"); err != nil {
@@ -80,21 +83,23 @@ func TestTagChangesVisibleAfterTTL(t *testing.T) {
 		}
 
 		moved := testfarm.PutImage(t, f, 402, "library/moving", "latest", mib)
+		time.Sleep(2 * ttl)
 		for _, n := range f.Nodes {
-			f.Eventually("the tag to resolve to the new digest", func() bool {
-				r := n.Request(t.Context(), http.MethodHead, "library/moving/manifests/latest", testfarm.AcceptAll...)
-				return r.Header.Get("Docker-Content-Digest") == moved.Digest.String()
-			})
+			r := n.Request(t.Context(), http.MethodHead, "library/moving/manifests/latest", testfarm.AcceptAll...)
+			if got := r.Header.Get("Docker-Content-Digest"); got != moved.Digest.String() {
+				t.Errorf("HEAD of the moved tag at %s = %d %s; want %s", n.Name(), r.Status, got, moved.Digest)
+			}
 		}
 
 		if err := f.Hub.DeleteTag("library/moving", "latest"); err != nil {
 			t.Fatal(err)
 		}
+		time.Sleep(2 * ttl)
 		for _, n := range f.Nodes {
-			f.Eventually("the deleted tag to return 404", func() bool {
-				return n.Request(t.Context(), http.MethodGet, "library/moving/manifests/latest",
-					testfarm.AcceptAll...).Status == http.StatusNotFound
-			})
+			got := testfarm.StatusOf(t, n, http.MethodGet, "library/moving/manifests/latest", testfarm.AcceptAll...)
+			if got != http.StatusNotFound {
+				t.Errorf("GET of the deleted tag at %s = %d; want 404", n.Name(), got)
+			}
 		}
 	})
 }
@@ -187,7 +192,7 @@ func TestManifestReusedAcrossRepos(t *testing.T) {
 	})
 }
 
-func TestListsFetchedOncePerTTL(t *testing.T) {
+func TestListsFetchedOnceWithinTTL(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 3})
 		i := testfarm.PutImage(t, f, 420, "library/lists", "one", mib)

@@ -353,14 +353,19 @@ func TestClientCertExposesOnlySharedRepos(t *testing.T) {
 
 		for _, n := range f.Nodes {
 			wantImage(t, n, other.Name+"/"+testfarm.Web, i)
-			wantPullError(t, n, other.Name+"/"+testfarm.SecretRepo)
-			wantPullError(t, n, other.Name+"/"+testfarm.SecretRepo, "Authorization", testfarm.BasicAuth("any:body"))
+			for _, creds := range [][]string{nil, {"Authorization", testfarm.BasicAuth("any:body")}} {
+				got := testfarm.StatusOf(t, n, http.MethodHead, other.Name+"/"+testfarm.SecretRepo+"/manifests/1",
+					append(creds, testfarm.AcceptAll...)...)
+				if got != http.StatusUnauthorized {
+					t.Errorf("HEAD of the unshared tag at %s with header %q = %d; want 401", n.Name(), creds, got)
+				}
+			}
 		}
 	})
 }
 
 // A node recovers from certificate errors after the upstream's CA is installed and the node is reloaded (P16).
-func TestHostCAIsTrustedAfterReload(t *testing.T) {
+func TestHostCAIsTrustedOnceInstalled(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		bundle := filepath.Join(t.TempDir(), "ca-certificates.crt")
 		f := testfarm.Start(t, testfarm.Options{Servers: 1, Change: func(_ int, c *node.Config) {

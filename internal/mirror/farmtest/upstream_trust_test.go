@@ -234,8 +234,9 @@ func TestUpstreamCannotExposePrivateLayer(t *testing.T) {
 				}
 
 				for _, n := range f.Nodes {
-					if r := n.Request(t.Context(), http.MethodGet, "broken.example/x"+blob); r.Status == http.StatusOK {
-						t.Errorf("anonymous GET at %s = 200 with %d bytes; want an error status", n.Name(), r.Size)
+					r := n.Request(t.Context(), http.MethodGet, "broken.example/x"+blob)
+					if r.Status < http.StatusBadRequest {
+						t.Errorf("anonymous GET at %s = %d, %v; want an error status", n.Name(), r.Status, r.Err)
 					}
 				}
 			})
