@@ -295,8 +295,9 @@ func TestTruncatedBlobIsNotServed(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	if got, err := blobstoretest.Read(t, s, d); err == nil {
-		t.Errorf("Read of truncated file = %d bytes, nil; want an error", len(got))
+	got, err := blobstoretest.Read(t, s, d)
+	if _, ok := errors.AsType[*oci.MismatchError](err); !ok || len(got) != 0 {
+		t.Errorf("Read of truncated file = %d bytes, %v; want 0 bytes and a MismatchError", len(got), err)
 	}
 	if _, err := s.Open(d); !errors.Is(err, oci.ErrNotFound) {
 		t.Errorf("Open after the failed read = %v; want oci.ErrNotFound", err)

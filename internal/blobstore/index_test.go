@@ -2,6 +2,7 @@ package blobstore_test
 
 import (
 	"bytes"
+	"errors"
 	"os"
 	"path/filepath"
 	"testing"
@@ -9,6 +10,7 @@ import (
 	"time"
 
 	"github.com/pullonce/pullonce/internal/blobstore"
+	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/test/blobstoretest"
 )
 
@@ -52,6 +54,12 @@ func TestIndexRecoversFromDamageAtRunTime(t *testing.T) {
 				if alarm := s.Usage().Alarm; alarm != "" {
 					t.Errorf("Alarm 1m after the index was damaged = %q; want none", alarm)
 				}
+				for k, data := range all {
+					got, err := blobstoretest.Read(t, s, blobstoretest.Digest(data))
+					if err != nil || !bytes.Equal(got, data) {
+						t.Errorf("Read of blob %d before Close = %d bytes, %v; want the original", k, len(got), err)
+					}
+				}
 				if err := s.Close(); err != nil {
 					t.Errorf("Close() = %v; want nil", err)
 				}
@@ -82,8 +90,8 @@ func TestStoreSurvivesDirectoryRemoval(t *testing.T) {
 		}
 	}
 
-	if _, err := s.Open(blobstoretest.Digest(data)); err == nil {
-		t.Error("Open of a removed file = nil; want an error")
+	if _, err := s.Open(blobstoretest.Digest(data)); !errors.Is(err, oci.ErrNotFound) {
+		t.Errorf("Open of a removed file = %v; want oci.ErrNotFound", err)
 	}
 	if err := pull(t, s, data); err != nil {
 		t.Errorf("pull after the directories were removed = %v; want nil", err)

@@ -35,6 +35,9 @@ func TestMain(m *testing.M) {
 	os.Exit(m.Run())
 }
 
+// maxKillRounds limits how long a kill test continues if its child processes leave nothing to verify.
+const maxKillRounds = 500
+
 // writesPerRound is the number of blobs that a child process writes unless it is killed first.
 const writesPerRound = 200
 
@@ -128,24 +131,28 @@ func TestKillPreservesCommittedBlobs(t *testing.T) {
 	minRounds := 3
 	dir := t.TempDir()
 	kept := make(map[oci.Digest][]byte)
-	maybeDeleted := make(map[oci.Digest]bool)
+	deleted := make(map[oci.Digest]bool) // false if the deletion was started but not acknowledged
 
 	begin := time.Now()
 	rounds := 0
 	writes := 0
-	for ; rounds < minRounds || time.Since(begin) < budget; rounds++ {
-		writes += killWriter(t, dir, rounds, kept, maybeDeleted)
-		verifyAfterKill(t, dir, kept, maybeDeleted)
+	for ; rounds < minRounds || time.Since(begin) < budget || len(kept) == 0 && rounds < maxKillRounds; rounds++ {
+		writes += killWriter(t, dir, rounds, kept, deleted)
+		verifyAfterKill(t, dir, kept, deleted)
 		if t.Failed() {
 			t.Fatalf("stopping after a failure in round %d", rounds)
 		}
+	}
+
+	if len(kept) == 0 {
+		t.Errorf("no committed blob remains after %d rounds; want at least 1", rounds)
 	}
 	t.Logf("killed %d child processes after %d writes in total; %d blobs remain", rounds, writes, len(kept))
 }
 
 // killWriter starts a child process that writes blobs, and kills it after a random delay. It returns the number of
 // acknowledged writes.
-func killWriter(t *testing.T, dir string, round int, kept map[oci.Digest][]byte, maybeDeleted map[oci.Digest]bool) int {
+func killWriter(t *testing.T, dir string, round int, kept map[oci.Digest][]byte, deleted map[oci.Digest]bool) int {
 	t.Helper()
 	child := exec.Command(os.Args[0])
 	child.Env = append(os.Environ(), fmt.Sprintf("%s=writer %s %d", childEnv, dir, round))
@@ -175,8 +182,9 @@ func killWriter(t *testing.T, dir string, round int, kept map[oci.Digest][]byte,
 			writes++
 		case "deleting":
 			delete(kept, d)
-			maybeDeleted[d] = true
+			deleted[d] = false
 		case "deleted":
+			deleted[d] = true
 		default:
 			t.Errorf("unexpected output from child process: %s", lines.Text())
 		}
@@ -186,7 +194,7 @@ func killWriter(t *testing.T, dir string, round int, kept map[oci.Digest][]byte,
 	return writes
 }
 
-func verifyAfterKill(t *testing.T, dir string, kept map[oci.Digest][]byte, maybeDeleted map[oci.Digest]bool) {
+func verifyAfterKill(t *testing.T, dir string, kept map[oci.Digest][]byte, deleted map[oci.Digest]bool) {
 	t.Helper()
 	s, err := blobstore.Open(blobstore.Default(dir), testLogger(t))
 	if err != nil {
@@ -197,6 +205,10 @@ func verifyAfterKill(t *testing.T, dir string, kept map[oci.Digest][]byte, maybe
 	found := make(map[oci.Digest]bool)
 	s.Each(func(d oci.Digest, size int64) bool {
 		found[d] = true
+		if deleted[d] {
+			t.Errorf("deleted blob %s exists after the process was killed; want it to stay deleted", d)
+		}
+
 		got, err := blobstoretest.Read(t, s, d)
 		if err != nil || blobstoretest.Digest(got) != d {
 			t.Errorf("Read(%s) = %d bytes, %v; want data that matches the digest", d, len(got), err)
@@ -217,7 +229,7 @@ func verifyAfterKill(t *testing.T, dir string, kept map[oci.Digest][]byte, maybe
 
 	// An unacknowledged write may still have succeeded. If so, the blob must also survive later rounds.
 	for d := range found {
-		if kept[d] == nil && !maybeDeleted[d] {
+		if _, deleting := deleted[d]; kept[d] == nil && !deleting {
 			var got []byte
 			if got, err = blobstoretest.Read(t, s, d); err == nil {
 				kept[d] = bytes.Clone(got)
@@ -228,7 +240,7 @@ func verifyAfterKill(t *testing.T, dir string, kept map[oci.Digest][]byte, maybe
 	if len(kept) > 400 { // limit the verification time per round
 		for d := range kept {
 			delete(kept, d)
-			maybeDeleted[d] = true
+			deleted[d] = true
 			if err := s.Delete(d); err != nil {
 				t.Errorf("Delete: %v", err)
 			}

@@ -73,7 +73,8 @@ func TestPeerUploadCommitsBlob(t *testing.T) {
 }
 
 func TestPeerUploadCleansUpWhenAborted(t *testing.T) {
-	s := openStore(t, nil)
+	dir := t.TempDir()
+	s := openDir(t, dir, nil)
 	data := blobstoretest.Data(1, 2*mebi)
 
 	for _, abort := range []func(*blobstore.Upload) error{
@@ -96,12 +97,13 @@ func TestPeerUploadCleansUpWhenAborted(t *testing.T) {
 			t.Fatal(err)
 		}
 
-		if _, err := s.ResumeUpload(u.ID()); err == nil {
-			t.Error("ResumeUpload of a peer upload succeeded; want an error")
+		if _, err := s.ResumeUpload(u.ID()); !errors.Is(err, blobstore.ErrBusy) {
+			t.Errorf("ResumeUpload of an open peer upload = %v; want ErrBusy", err)
 		}
 		if err := abort(u); err != nil {
 			t.Error(err)
 		}
+		wantNoUploads(t, s, dir)
 	}
 
 	if use := s.Usage(); use.Blobs != 0 || use.UploadBytes != 0 {

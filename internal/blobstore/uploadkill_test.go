@@ -115,13 +115,17 @@ func TestKillPreservesUploadProgress(t *testing.T) {
 	begin := time.Now()
 	rounds := 0
 	resumed := 0
-	for ; rounds < minRounds || time.Since(begin) < budget; rounds++ {
+	for ; rounds < minRounds || time.Since(begin) < budget || resumed == 0 && rounds < maxKillRounds; rounds++ {
 		dir := t.TempDir()
 		acked := killUploads(t, dir, rounds)
 		resumed += resumeUploads(t, dir, acked)
 		if t.Failed() {
 			t.Fatalf("stopping after a failure in round %d", rounds)
 		}
+	}
+
+	if resumed == 0 {
+		t.Errorf("no upload was resumed in %d rounds; want at least 1", rounds)
 	}
 	t.Logf("killed %d child processes and resumed %d uploads", rounds, resumed)
 }

@@ -405,6 +405,7 @@ func TestHealWriteFailureAfterLogTruncation(t *testing.T) {
 		_ = a.set("never", "committed")
 		n.waitFor(time.Minute, "the new leader to accept a write", func() bool { return all[1].set("k", "v") == nil })
 
+		old := a.catalog.local.current()
 		a.readOnly.Store(true)
 		n.heal()
 		time.Sleep(30 * time.Second)
@@ -413,6 +414,12 @@ func TestHealWriteFailureAfterLogTruncation(t *testing.T) {
 		all[1].fill()
 		time.Sleep(30 * time.Second) // wait for raft's replication backoff to expire
 		n.checkFilled(all...)
+		if a.catalog.local.current() == old {
+			t.Error("the original replica is still running after the failed write; want a restart")
+		}
+		if got, err := a.catalog.Setting(t.Context(), "never", true); err != nil || len(got) != 0 {
+			t.Errorf("stale Setting() for the truncated write = %q, %v; want no value", got, err)
+		}
 		if s := a.catalog.Status(); a.replicaName() != name || s.FailureTolerance != 1 {
 			t.Errorf("Status() = %+v; want failure tolerance 1 and an unchanged replica name", s)
 		}

@@ -16,6 +16,7 @@ import (
 	bolt "go.etcd.io/bbolt"
 	"google.golang.org/protobuf/proto"
 
+	"github.com/pullonce/pullonce/internal/oci"
 	catalogpb "github.com/pullonce/pullonce/proto/catalog"
 )
 
@@ -77,8 +78,8 @@ func TestInspectNewerSnapshotIsNotDamage(t *testing.T) {
 	_, err = sink.Write([]byte("p2pcatl\x02"))
 	must(t, errors.Join(err, sink.Close()))
 
-	if _, err := inspect(dir); err == nil || errors.Is(err, errDamaged) {
-		t.Errorf("inspect() = %v; want an error other than errDamaged", err)
+	if _, err := inspect(dir); !errors.Is(err, oci.ErrUnsupported) || errors.Is(err, errDamaged) {
+		t.Errorf("inspect() = %v; want oci.ErrUnsupported and not errDamaged", err)
 	}
 }
 

@@ -275,12 +275,23 @@ func recordHistory(t *testing.T, seed uint64, stale bool) *history {
 
 // Operations on tags, pins and settings are linearizable despite partitions, crashes and slow disks (P7).
 func TestLinearizabilityUnderFaults(t *testing.T) {
-	var operations atomic.Int64
-	t.Cleanup(func() { t.Logf("checked %d operations", operations.Load()) })
+	var operations, valuesRead atomic.Int64
+	t.Cleanup(func() {
+		t.Logf("checked %d operations", operations.Load())
+		// Faults can prevent all progress for one seed, so only the total is checked.
+		if valuesRead.Load() == 0 {
+			t.Error("no read returned a written value; want at least 1")
+		}
+	})
 
 	eachSeed(t, 40, func(t *testing.T, seed uint64) {
 		h := recordHistory(t, seed, false)
 		operations.Add(int64(len(h.done)))
+		for _, o := range h.done {
+			if o.Output.(registerOutput).value != "" {
+				valuesRead.Add(1)
+			}
+		}
 
 		// The checker runs in real time. If it times out, the history is unverified and the test fails.
 		if got := porcupine.CheckOperationsTimeout(register, h.done, time.Minute); got != porcupine.Ok {

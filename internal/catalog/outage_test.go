@@ -104,7 +104,8 @@ func TestReadsWaitForElection(t *testing.T) {
 		leader.crash()
 
 		var wg sync.WaitGroup
-		for range 10 {
+		var succeeded atomic.Bool
+		for round := 0; round < 10 || !succeeded.Load() && round < 120; round++ {
 			for _, f := range all {
 				if f == leader {
 					continue
@@ -113,6 +114,10 @@ func TestReadsWaitForElection(t *testing.T) {
 				wg.Go(func() {
 					began := time.Now()
 					_, ok, err := f.catalog.Tag(t.Context(), "r", "t", false)
+					if ok {
+						succeeded.Store(true)
+					}
+
 					// Split votes can make an election longer.
 					if took := time.Since(began); !ok && took < Default().Election {
 						t.Errorf("Tag on %s during an election = %v after %v; want the tag", f.id, err, took)
@@ -122,6 +127,10 @@ func TestReadsWaitForElection(t *testing.T) {
 			time.Sleep(500 * time.Millisecond)
 		}
 		wg.Wait()
+
+		if !succeeded.Load() {
+			t.Error("no Tag call succeeded within 1m of the leader's crash; want at least 1")
+		}
 	})
 }
 

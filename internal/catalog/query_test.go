@@ -108,6 +108,10 @@ func TestQueriesSucceedOnEveryNode(t *testing.T) {
 			if _, _, err := c.Tag(ctx, "r", "t", true); err != nil {
 				t.Errorf("stale Tag() on %s = %v; want nil", f.id, err)
 			}
+			n.waitFor(time.Minute, "a stale read on "+f.id+" to return the tag", func() bool {
+				tag, ok, err := c.Tag(ctx, "r", "t", true)
+				return err == nil && ok && tag.Digest == d
+			})
 		}
 	})
 }

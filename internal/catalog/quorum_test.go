@@ -154,6 +154,9 @@ func TestDrainAllowsOnlyOneOfThreeServers(t *testing.T) {
 		n.waitFor(10*time.Second, "the draining leader to become a non-voter", func() bool {
 			return first.catalog.Status().State == NonVoter
 		})
+		n.waitFor(10*time.Second, "CanLose to allow the first server to stop", func() bool {
+			return first.catalog.CanLose(first.id) == nil
+		})
 
 		second := all[slices.IndexFunc(all, func(f *fakeNode) bool { return f != first })]
 		second.drain()

@@ -206,8 +206,10 @@ func TestSetAsideTwiceKeepsBothCatalogs(t *testing.T) {
 		f := n.startServers(1)[0]
 		f.expect = 1
 
+		backups := map[string]string{} // paths by pushed content
 		for _, content := range []string{"x", "y"} {
 			f.mustPush(content)
+			backups[content] = replacedPath(f.dir(), f.catalog.ID())
 			f.crash()
 			if err := SetAside(f.dir()); err != nil {
 				t.Fatal(err)
@@ -218,6 +220,13 @@ func TestSetAsideTwiceKeepsBothCatalogs(t *testing.T) {
 
 		if kept, _ := filepath.Glob(replacedPath(f.dir(), "*")); len(kept) != 2 {
 			t.Errorf("backup files = %v; want 2, one for each catalog", kept)
+		}
+
+		for content, path := range backups {
+			raw, err := os.ReadFile(path)
+			must(t, err)
+			f.mustRestore(RestoreOptions{Backup: bytes.NewReader(raw), Force: true})
+			n.checkTag("r", "t", content)
 		}
 	})
 }

@@ -302,6 +302,10 @@ func TestVotersIgnoreForgedGossip(t *testing.T) {
 	withSeeds(t, 1, func(t *testing.T, n *fakeNetwork) {
 		all := n.startServers(3)
 		before := n.leaderStatus()
+		names := map[string]string{}
+		for _, f := range all {
+			names[f.id] = f.replicaName()
+		}
 
 		for _, forged := range []member.State{member.Draining, member.Gone, member.Left} {
 			n.mu.Lock()
@@ -312,6 +316,9 @@ func TestVotersIgnoreForgedGossip(t *testing.T) {
 			for _, f := range all {
 				if s := f.catalog.Status(); s.State != Voter || s.Catalog != before.Catalog || s.Term != before.Term {
 					t.Errorf("with forged gossip state %s, Status() on %s = %+v; want no change", forged, f.id, s)
+				}
+				if got, want := f.replicaName(), names[f.id]; got != want {
+					t.Errorf("with forged gossip state %s, replica name on %s = %s; want %s", forged, f.id, got, want)
 				}
 			}
 		}

@@ -287,6 +287,15 @@ func TestLoadFlags(t *testing.T) {
 		!reflect.DeepEqual(c.Trust, trust.Config{Token: serverToken}) {
 		t.Errorf("Load with all flags set = %+v; want the flag values", all)
 	}
+
+	flags = pflag.NewFlagSet("p2pd", pflag.ContinueOnError)
+	config.AddFlags(flags)
+	if err := flags.Parse([]string{"--config", file(t, "zone: z"), "--token-file", "/srv/token"}); err != nil {
+		t.Fatal(err)
+	}
+	if got := load(t, config.Sources{}.FromFlags(flags)).Node.Trust.TokenFile; got != "/srv/token" {
+		t.Errorf("Load with --token-file: TokenFile = %q; want /srv/token", got)
+	}
 }
 
 func TestLoadRejectsInvalidOrDuplicateToken(t *testing.T) {
@@ -304,8 +313,9 @@ func TestLoadRejectsInvalidOrDuplicateToken(t *testing.T) {
 // If token_file is mistakenly set to the token itself, the error message must not reveal the token.
 func TestLoadErrorDoesNotLeakToken(t *testing.T) {
 	_, err := config.Load(config.Sources{File: file(t, "trust: {token_file: "+serverToken+"}")})
-	if err == nil || strings.Contains(err.Error(), serverToken) {
-		t.Errorf("Load = %v; want an error without the token", err)
+	const want = "trust.token_file: expected a file path"
+	if err == nil || !strings.Contains(err.Error(), want) || strings.Contains(err.Error(), serverToken) {
+		t.Errorf("Load = %v; want an error that contains %q but not the token", err, want)
 	}
 }
 

@@ -132,8 +132,9 @@ func TestLoadSharedAcceptsBoolOrPatterns(t *testing.T) {
 		}
 	}
 
-	if _, err := config.Load(config.Sources{File: file(t, "upstreams: {ghcr.io: {shared: [team*]}}")}); err == nil {
-		t.Error("Load(shared: [team*]) succeeded; want an error")
+	_, err := config.Load(config.Sources{File: file(t, "upstreams: {ghcr.io: {shared: [team*]}}")})
+	if want := `invalid pattern "team*"`; err == nil || !strings.Contains(err.Error(), want) {
+		t.Errorf("Load(shared: [team*]) = %v; want an error containing %q", err, want)
 	}
 
 	s := emptySources(t)

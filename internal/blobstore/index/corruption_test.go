@@ -34,6 +34,7 @@ func TestOpenToleratesCorruptPage(t *testing.T) {
 		"value size out of bounds": func(page []byte) { page[valueSizeHighByte] ^= 0x40 },
 	} {
 		t.Run(name, func(t *testing.T) {
+			visited := 0
 			for at := 0; at < len(intact); at += os.Getpagesize() {
 				damaged := bytes.Clone(intact)
 				path := filepath.Join(t.TempDir(), "index.db")
@@ -43,6 +44,7 @@ func TestOpenToleratesCorruptPage(t *testing.T) {
 				}
 
 				err := open(t, path).Each("bucket", func(key string, got []byte) {
+					visited++
 					if !bytes.Equal(got, value) {
 						t.Errorf("corrupt page at offset %d: key %s = %q; want the original value", at, key, got)
 					}
@@ -50,6 +52,11 @@ func TestOpenToleratesCorruptPage(t *testing.T) {
 				if err != nil {
 					t.Errorf("corrupt page at offset %d: Each = %v; want nil", at, err)
 				}
+			}
+
+			// Damage to an unused page loses no keys.
+			if visited < keys {
+				t.Errorf("Each visited %d keys in total; want at least %d", visited, keys)
 			}
 		})
 	}

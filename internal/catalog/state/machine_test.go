@@ -17,7 +17,10 @@ import (
 var _ raft.BatchingFSM = (*Machine)(nil)
 
 func TestCommandRoundTrip(t *testing.T) {
-	for _, c := range sampleCommands() {
+	put := image("team/app", "foreign", blob("config"))
+	put.Optional = []oci.Digest{blob("foreign layer")}
+
+	for _, c := range append(sampleCommands(), Command{start, put}) {
 		got, err := UnmarshalCommand(c.Marshal())
 		if err != nil || !reflect.DeepEqual(got, c) {
 			t.Errorf("UnmarshalCommand(Marshal(%+v)) = %+v, %v; want the same command", c, got, err)
