@@ -7,6 +7,7 @@ import (
 
 	"github.com/pullonce/pullonce/internal/catalog"
 	"github.com/pullonce/pullonce/internal/hosted"
+	"github.com/pullonce/pullonce/internal/hosted/replicas"
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
@@ -49,8 +50,8 @@ func TestCollectAbortsIfCatalogIsReplaced(t *testing.T) {
 		}
 	}
 
-	if c, err := r.Collect(t.Context(), false); err == nil || len(c.Servers) > 0 {
-		t.Errorf("Collect() = %+v, %v; want an error and no collection on any server", c, err)
+	if c, err := r.Collect(t.Context(), false); !errors.Is(err, replicas.ErrCatalogReplaced) || len(c.Servers) > 0 {
+		t.Errorf("Collect() = %+v, %v; want ErrCatalogReplaced and no collection on any server", c, err)
 	}
 	if f.onCall != nil {
 		t.Error("Collect returned before the catalog was restored; want the restore to happen during the run")

@@ -39,6 +39,7 @@ type farm struct {
 	dropReply  func(write func()) // if set, intercepts the next Apply call, which then returns ErrUncertain
 	writeDelay time.Duration      // latency added to each Apply call
 	onCall     func(name string)  // if set, Servers and Unused call it first
+	onTransact func()             // if set, the next Transact call runs it first
 }
 
 func (f *farm) Apply(ctx context.Context, credential auth.Credential, action catalog.Action) (catalog.Result, error) {
@@ -50,6 +51,16 @@ func (f *farm) Apply(ctx context.Context, credential auth.Credential, action cat
 	f.dropReply = nil
 	drop(func() { _, _ = f.Catalog.Apply(ctx, credential, action) })
 	return catalog.Result{}, catalog.ErrUncertain
+}
+
+func (f *farm) Transact(
+	ctx context.Context, decide func(catalog.View) ([]catalog.Action, error),
+) ([]catalog.Result, error) {
+	if hook := f.onTransact; hook != nil {
+		f.onTransact = nil
+		hook()
+	}
+	return f.Catalog.Transact(ctx, decide)
 }
 
 func (f *farm) Unused(

@@ -125,6 +125,8 @@ func (p *repository) checkManifests(want string) {
 	for name, d := range p.named {
 		if _, err := p.r.ResolveManifest(p.t.Context(), app, d.Digest); err == nil {
 			names = append(names, name)
+		} else if !errors.Is(err, oci.ErrNotFound) {
+			p.t.Errorf("ResolveManifest(%s) = %v; want nil or %v", name, err, oci.ErrNotFound)
 		}
 	}
 	if slices.Sort(names); strings.Join(names, " ") != want {
@@ -240,6 +242,20 @@ func TestRetentionKeepsTagSetDuringRun(t *testing.T) {
 		if _, _, err := r.ResolveTag(t.Context(), app, old); result.Err == nil && err != nil {
 			t.Fatalf("ResolveTag(tag set during a retention run) = %v; want nil", err)
 		}
+	}
+
+	// Force the race by setting the tag after Retain has selected the manifest for removal.
+	p.push("selected", "latest")
+	p.push("new", "latest")
+	f.onTransact = func() {
+		result, err := f.Apply(t.Context(), "",
+			catalog.PutTag{Repository: app.Path, Tag: "late", Digest: p.named["selected"].Digest})
+		p.must(errors.Join(err, result.Err))
+	}
+	_, err := r.Retain(t.Context(), false)
+	p.must(err)
+	if _, _, err := r.ResolveTag(t.Context(), app, "late"); err != nil {
+		t.Errorf("ResolveTag(tag set just before the removal) = %v; want nil", err)
 	}
 }
 

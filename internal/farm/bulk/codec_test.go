@@ -6,6 +6,7 @@ import (
 	"testing"
 
 	"google.golang.org/grpc/mem"
+	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/known/wrapperspb"
 
 	"github.com/pullonce/pullonce/internal/farm/bulk"
@@ -98,6 +99,9 @@ func FuzzUnmarshal(f *testing.F) {
 		if err := codec.Unmarshal(again, back); err != nil ||
 			!bytes.Equal(back.Data.Materialize(), got.Data.Materialize()) {
 			t.Errorf("round trip of input %x failed or changed the payload (error: %v)", raw, err)
+		}
+		if !proto.Equal(back.Head, got.Head) {
+			t.Errorf("header after a round trip of input %x = %v; want %v", raw, back.Head, got.Head)
 		}
 	})
 }

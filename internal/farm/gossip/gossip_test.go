@@ -363,6 +363,9 @@ func TestRingMismatchReportedIfPersistent(t *testing.T) {
 		for i, nd := range nodes {
 			nd.SetRingHash(map[bool]uint64{true: 7, false: 8}[i < 2])
 		}
+		always(t, net.config(0).Timings.DisagreeAfter, "Disagreements() is empty before DisagreeAfter", func() bool {
+			return len(nodes[0].Disagreements()) == 0 && len(nodes[2].Disagreements()) == 0
+		})
 		eventually(t, 10*time.Minute, "Disagreements() reports node-002", func() bool {
 			return slices.Equal(nodes[0].Disagreements(), []string{"node-002"})
 		})

@@ -48,9 +48,13 @@ func TestMetadataFitsSizeLimit(t *testing.T) {
 	}
 }
 
-// A node must not announce invalid member metadata (P8).
+// A node must neither announce nor accept invalid member metadata (P8).
 func TestMetadataRejectsInvalidFields(t *testing.T) {
 	valid := member.Member{ID: "a", State: member.Active}
+	if _, err := encodeMeta(valid, 0); err != nil {
+		t.Fatalf("encodeMeta of a valid member = %v; want nil", err)
+	}
+
 	for name, change := range map[string]func(*member.Member){
 		"empty ID":             func(m *member.Member) { m.ID = "" },
 		"oversized ID":         func(m *member.Member) { m.ID = strings.Repeat("x", maxTextBytes+1) },
@@ -65,6 +69,13 @@ func TestMetadataRejectsInvalidFields(t *testing.T) {
 		change(&m)
 		if _, err := encodeMeta(m, 0); err == nil {
 			t.Errorf("encodeMeta with %s = nil; want an error", name)
+		}
+
+		if !m.Alive() {
+			continue // an unknown state is decoded as Joining
+		}
+		if _, err := fromWire(m.ID, "", toWire(m)); err == nil {
+			t.Errorf("fromWire with %s = nil; want an error", name)
 		}
 	}
 }

@@ -188,10 +188,6 @@ func TestPortLimitsIdleConnections(t *testing.T) {
 	for range 40 {
 		conns = append(conns, dialFrom(t, "127.0.0.2", address))
 	}
-	waitFor(t, "8 of the 40 connections from one address are rejected", func() bool { return a.Rejected() >= 8 })
-	if got := a.Rejected(); got != 8 && time.Since(start) < 900*time.Millisecond {
-		t.Errorf("Rejected() before the idle timeout = %d; want 8", got)
-	}
 
 	closed := 0
 	for _, conn := range conns {
@@ -202,13 +198,23 @@ func TestPortLimitsIdleConnections(t *testing.T) {
 	if took := time.Since(start); closed != 40 || took < 900*time.Millisecond {
 		t.Errorf("%d of 40 idle connections were closed after %v; want all 40 after at least 900ms", closed, took)
 	}
+	waitFor(t, "all 40 idle connections are counted as rejected", func() bool { return a.Rejected() == 40 })
 
-	before := a.Rejected()
-	for i := range 300 {
-		dialFrom(t, fmt.Sprintf("127.0.1.%d", i/20), address)
+	// With a long idle timeout, only the limits (32 per address, 256 in total) can cause rejections.
+	cfg := encryptedConfig("b")
+	cfg.Timings = gossip.Local()
+	cfg.Timings.StreamTimeout = time.Hour
+	for _, c := range []struct{ conns, perAddress, want int64 }{{40, 40, 8}, {300, 20, 44}} {
+		b, _ := runReal(t, cfg, slog.New(slog.DiscardHandler))
+		for i := range c.conns {
+			dialFrom(t, fmt.Sprintf("127.0.1.%d", i/c.perAddress), b.Self().GossipAddr)
+		}
+		waitFor(t, "connections over the limit are rejected", func() bool { return b.Rejected() >= c.want })
+		if got := b.Rejected(); got != c.want {
+			t.Errorf("Rejected() after %d connections, %d per address = %d; want %d",
+				c.conns, c.perAddress, got, c.want)
+		}
 	}
-	waitFor(t, "connections over the limit of 256 are rejected", func() bool { return a.Rejected() >= before+44 })
-	waitFor(t, "all 300 idle connections are rejected", func() bool { return a.Rejected() == before+300 })
 }
 
 // capToFileLimit caps a connection count so that 1000 file descriptors remain available for other uses.

@@ -91,6 +91,7 @@ func TestJoinOverRealSockets(t *testing.T) {
 	waitFor(t, "nodes a and b discover each other", func() bool {
 		return len(a.RingMembers()) == 2 && len(b.RingMembers()) == 2
 	})
+	waitFor(t, "node a rejects the node with the wrong key", func() bool { return a.Rejected() > 0 })
 	if got := len(outsider.Members()); got != 1 {
 		t.Errorf("node with the wrong key has %d members; want 1 (itself)", got)
 	}

@@ -8,6 +8,7 @@ import (
 	"net"
 	"os"
 	"path/filepath"
+	"strings"
 	"sync"
 	"testing"
 	"time"
@@ -72,16 +73,24 @@ func listen(t *testing.T) net.Listener {
 // serveLane starts a lane server that accepts one connection, and returns its address.
 func serveLane(t *testing.T) string {
 	t.Helper()
+	address, _ := serveLaneWith(t, newServer())
+	return address
+}
+
+// serveLaneWith is like serveLane, but runs s. The channel receives the result of Serve.
+func serveLaneWith(t *testing.T, s *lane.Server) (string, <-chan error) {
+	t.Helper()
+	served := make(chan error, 1)
 	var serving sync.WaitGroup
 	t.Cleanup(serving.Wait)
 	l := listen(t)
 	serving.Go(func() {
 		if c, err := l.Accept(); err == nil {
-			_ = newServer().Serve(t.Context(), c)
+			served <- s.Serve(t.Context(), c)
 			_ = c.Close()
 		}
 	})
-	return l.Addr().String()
+	return l.Addr().String(), served
 }
 
 // serveGRPC starts a standard grpc-go server with the default window and frame sizes, and returns its address.
@@ -176,10 +185,15 @@ func TestLaneReplenishesFlowControlWindow(t *testing.T) {
 // Without a message size limit, a five-byte header could make the node allocate 4 GiB. Any peer could send such a
 // header, as could an on-path attacker if the connection is unencrypted (P4).
 func TestLaneFailsOnOversizedMessage(t *testing.T) {
-	c := dialLane(t, serveLane(t))
+	address, served := serveLaneWith(t, newServer())
+	c := dialLane(t, address)
+
 	err := c.Invoke(t.Context(), echoCall, newMessage("fail", make([]byte, bulk.MaxMessage)), newMessage("", nil))
 	if c.Err() == nil {
-		t.Errorf("Invoke with more than %d bytes = %v, but Err() = nil; want a connection error", bulk.MaxMessage, err)
+		t.Fatalf("Invoke with more than %d bytes = %v, but Err() = nil; want a connection error", bulk.MaxMessage, err)
+	}
+	if err := <-served; err == nil || !strings.Contains(err.Error(), "message is too large") {
+		t.Errorf("Serve = %v; want an error that the message is too large", err)
 	}
 }
 
@@ -216,9 +230,17 @@ func TestLaneSendsFileSection(t *testing.T) {
 }
 
 func TestLaneFailsIfHungCallIsCancelled(t *testing.T) {
-	c := dialLane(t, serveLane(t))
 	ctx, cancel := context.WithCancel(t.Context())
-	cancel()
+	defer cancel()
+	s := newServer()
+	s.Methods[echoCall] = func(_ any, call context.Context, decode func(any) error, _ grpc.UnaryServerInterceptor) (
+		any, error,
+	) {
+		cancel() // the client is now waiting for the response
+		return echo(nil, call, decode, nil)
+	}
+	address, _ := serveLaneWith(t, s)
+	c := dialLane(t, address)
 
 	start := time.Now()
 	err := c.Invoke(ctx, echoCall, newMessage("hang", nil), newMessage("", nil))

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"io"
 	"log/slog"
 	"net"
 	"slices"
@@ -139,6 +140,9 @@ func TestForwardRejectsNonForwardableCalls(t *testing.T) {
 			if denied := status.Code(err) == codes.PermissionDenied; denied != (rule != forwardable) {
 				t.Errorf("Forward(%s) = %v with rule %+v; want PermissionDenied exactly if not forwardable",
 					call, err, rule)
+			}
+			if rule == forwardable && err != nil && !errors.Is(err, io.EOF) {
+				t.Errorf("Forward(%s) = %v; want a reply or the end of the stream", call, err)
 			}
 		}
 	})

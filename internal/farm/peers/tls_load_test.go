@@ -67,7 +67,8 @@ func TestStreamChurnUnderLoad(t *testing.T) {
 	serveTLS(t, a, l, io.Discard, func(c net.Conn) { accepted <- c })
 	ctx, cancel := context.WithCancel(t.Context())
 	defer cancel()
-	time.AfterFunc(2*time.Second, cancel)
+	// Start the timer after the first echo, so that the test verifies at least one even on a slow machine.
+	startTimer := sync.OnceFunc(func() { time.AfterFunc(2*time.Second, cancel) })
 
 	var group sync.WaitGroup
 	group.Go(func() { // run an echo server
@@ -95,6 +96,7 @@ func TestStreamChurnUnderLoad(t *testing.T) {
 				if err != nil && ctx.Err() == nil {
 					t.Error(err)
 				}
+				startTimer()
 				p.Close()
 			}
 		})

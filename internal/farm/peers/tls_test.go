@@ -192,6 +192,16 @@ func TestTLSRejectionsAreCountedAndLoggedOnce(t *testing.T) {
 			n++
 		}
 
+		time.Sleep(time.Minute)
+		synctest.Wait()
+		log.Reset()
+		checkRejected(t, l, invalidInputs[0], 0)
+		n++
+		synctest.Wait()
+		if got := strings.Count(log.String(), "\n"); got != 1 {
+			t.Errorf("logged %d lines for a rejection a minute later; want 1:\n%s", got, &log)
+		}
+
 		c, err := l.Dial() // a TCP health check does not count as a rejection
 		if err != nil {
 			t.Fatal(err)

@@ -101,6 +101,9 @@ func TestRevokeRequiresServer(t *testing.T) {
 	altered.Entries[0].Node = agent.ID()
 	raw, err := proto.Marshal(&altered)
 	must(t, errors.Join(err, server.MergeRevocations(raw)))
+	if nodes, _ := server.Revoked(); !slices.Equal(nodes, []string{"gone"}) {
+		t.Errorf("revoked nodes after merging an altered revocation = %q; want [gone]", nodes)
+	}
 	must(t, connect(t, agent, server).err)
 }
 

@@ -56,8 +56,9 @@ func TestOpenLayerRejectsExcludedRepository(t *testing.T) {
 		testfarm.BuildGzipImage(t, f, "team/agent", 3801, 5000)
 
 		testfarm.AwaitUnpacked(t, f, f.Nodes[0], testfarm.LayerOf(testfarm.Web, layer))
-		if _, err := testfarm.OpenLayer(t, f.Nodes[0], testfarm.LayerOf("docker.io/team/agent:1", layer)); err == nil {
-			t.Error("OpenLayer succeeded for an excluded repository; want an error")
+		_, err := testfarm.OpenLayer(t, f.Nodes[0], testfarm.LayerOf("docker.io/team/agent:1", layer))
+		if err == nil || !strings.Contains(err.Error(), "fast_start.exclude") {
+			t.Errorf("OpenLayer(excluded repository) = %v; want an error that mentions fast_start.exclude", err)
 		}
 	})
 }

@@ -7,6 +7,7 @@ import (
 	"log/slog"
 	"net/http"
 	"os"
+	"strings"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -170,8 +171,9 @@ func TestUnpackOnPushAndWarmRequiresFastStart(t *testing.T) {
 		testfarm.SetUser(t, f, server, "alice", "a")
 		testfarm.SetPermissions(t, f, "rules: [{match: farm.internal/team/*, who: alice, allow: [read, write]}]")
 		hosted := testfarm.LayerOf("farm.internal/team/app:1", pushed.Layers[1])
-		if _, err := testfarm.OpenLayer(t, agent, hosted); err == nil {
-			t.Error("OpenLayer(hosted layer) succeeded without credentials; want an error (P6)")
+		_, err := testfarm.OpenLayer(t, agent, hosted)
+		if err == nil || !strings.Contains(err.Error(), oci.ErrUnauthorized.Error()) {
+			t.Errorf("OpenLayer(hosted layer) without credentials = %v; want %v (P6)", err, oci.ErrUnauthorized)
 		}
 
 		r := agent.Request(t.Context(), http.MethodGet, "farm.internal/team/app/manifests/1",
@@ -248,18 +250,20 @@ func TestUnpackPrivateLayerRequiresAuthorization(t *testing.T) {
 		for _, denied := range []struct {
 			n     *testfarm.Node
 			image string
+			want  error
 		}{
-			{other, testfarm.SecretRepo},
-			{server, testfarm.SecretRepo},
-			{allowed, testfarm.OpenRepo},
-			{allowed, "localhost:1/docker.io/" + testfarm.SecretRepo},
-			{allowed, "127.0.0.1:01/docker.io/" + testfarm.SecretRepo},
+			{other, testfarm.SecretRepo, oci.ErrUnauthorized},
+			{server, testfarm.SecretRepo, oci.ErrUnauthorized},
+			{allowed, testfarm.OpenRepo, oci.ErrNotFound},
+			{allowed, "localhost:1/docker.io/" + testfarm.SecretRepo, oci.ErrNameUnknown},
+			{allowed, "127.0.0.1:01/docker.io/" + testfarm.SecretRepo, oci.ErrNameUnknown},
 		} {
 			for _, original := range []bool{false, true} {
 				q := testfarm.LayerOf(denied.image, secret)
 				q.Original = original
-				if _, err := testfarm.OpenLayer(t, denied.n, q); err == nil {
-					t.Errorf("OpenLayer(%+v) returned the private layer; want an error", q)
+				_, err := testfarm.OpenLayer(t, denied.n, q)
+				if err == nil || !strings.Contains(err.Error(), denied.want.Error()) {
+					t.Errorf("OpenLayer(%+v) = %v; want %v", q, err, denied.want)
 				}
 			}
 		}

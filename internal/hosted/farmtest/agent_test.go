@@ -65,7 +65,8 @@ func TestAgentPushRequiresCredentials(t *testing.T) {
 		server, agent := f.Nodes[0], f.Nodes[1]
 		hasAccessWarning := func() bool {
 			s, err := agent.Admin().Status(t.Context(), 0)
-			return err != nil || slices.ContainsFunc(s.Warnings, func(w adminapi.Warning) bool {
+			testfarm.NoError(t, err)
+			return slices.ContainsFunc(s.Warnings, func(w adminapi.Warning) bool {
 				return w.Kind == adminapi.WarnAccess
 			})
 		}

@@ -111,8 +111,9 @@ func TestRestoreFromBackupAndLastVoter(t *testing.T) {
 
 		loseCatalogs(t, f, f.Nodes...)
 		truncated := bytes.NewReader(backup.Bytes()[:backup.Len()-9])
-		if _, err := f.Nodes[2].Admin().RestoreCatalog(t.Context(), adminapi.Restore{Backup: truncated}); err == nil {
-			t.Error("restore from a truncated backup succeeded; want an error")
+		_, err := f.Nodes[2].Admin().RestoreCatalog(t.Context(), adminapi.Restore{Backup: truncated})
+		if err == nil || !strings.Contains(err.Error(), adminapi.ErrBadBackup.Error()) {
+			t.Errorf("restore from a truncated backup = %v; want %v", err, adminapi.ErrBadBackup)
 		}
 
 		if _, err := f.Nodes[2].Admin().RestoreCatalog(t.Context(), adminapi.Restore{Backup: &backup}); err != nil {
@@ -144,8 +145,8 @@ func checkRestoreRequiresForce(t *testing.T, n *testfarm.Node) {
 
 	wantError := func(what string, err error) {
 		t.Helper()
-		if err == nil {
-			t.Errorf("%s succeeded on a healthy catalog; want an error", what)
+		if err == nil || !strings.Contains(err.Error(), adminapi.ErrHasQuorum.Error()) {
+			t.Errorf("%s on a healthy catalog = %v; want %v", what, err, adminapi.ErrHasQuorum)
 		}
 	}
 	_, err := admin.RestoreCatalog(t.Context(), adminapi.Restore{Backup: &backup})
@@ -178,8 +179,11 @@ func TestGCKeepsBlobsAfterCatalogLoss(t *testing.T) {
 		if alarms := strings.Join(f.Nodes[1].MustStatus().Alarms, "\n"); !strings.Contains(alarms, "catalog restore") {
 			t.Errorf(`alarms = %q; want them to mention "catalog restore"`, alarms)
 		}
-		if report, _ := f.Nodes[1].Admin().CollectGarbage(t.Context(), false); report.Blobs > 0 {
-			t.Errorf("CollectGarbage removed %d blobs; want 0", report.Blobs)
+
+		time.Sleep(2 * time.Second) // let the grace period after the restart expire
+		report, err := f.Nodes[1].Admin().CollectGarbage(t.Context(), false)
+		if err != nil || report.Blobs > 0 || len(report.Nodes) != 3 {
+			t.Errorf("CollectGarbage() = %+v, %v; want results from 3 servers and no blobs removed", report, err)
 		}
 
 		r, err := f.Nodes[2].Admin().RestoreCatalog(t.Context(), adminapi.Restore{Backup: &backup})

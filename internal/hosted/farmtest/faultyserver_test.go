@@ -11,6 +11,7 @@ import (
 
 	"github.com/pullonce/pullonce/internal/admin/adminapi"
 	"github.com/pullonce/pullonce/internal/auth"
+	"github.com/pullonce/pullonce/internal/catalog"
 	"github.com/pullonce/pullonce/internal/hosted"
 	"github.com/pullonce/pullonce/internal/imageapi"
 	"github.com/pullonce/pullonce/node"
@@ -52,6 +53,15 @@ func TestPushAvoidsFullServer(t *testing.T) {
 
 const day = 24 * time.Hour
 
+// wantGCClockSkew checks that n refuses to collect garbage because its clock is skewed.
+func wantGCClockSkew(t *testing.T, n *testfarm.Node) {
+	t.Helper()
+	_, err := n.Admin().CollectGarbage(t.Context(), false)
+	if err == nil || !strings.Contains(err.Error(), catalog.ErrClockSkew.Error()) {
+		t.Errorf("CollectGarbage() on %s = %v; want %v", n.Name(), err, catalog.ErrClockSkew)
+	}
+}
+
 // startWithClocks starts three servers that retain tags for two weeks. It returns the farm and a function that sets a
 // server's clock offset.
 func startWithClocks(t *testing.T) (*testfarm.Farm, func(*testfarm.Node, time.Duration)) {
@@ -84,9 +94,9 @@ func TestGCKeepsContentWithSkewedLeaderClock(t *testing.T) {
 			imageapi.Request{TTLSeconds: (30 * day).Seconds()})
 
 		setClock(leader, 365*day)
-		_, _ = leader.Admin().CollectGarbage(t.Context(), false)
+		wantGCClockSkew(t, leader)
 		time.Sleep(65 * time.Second)
-		_, _ = leader.Admin().CollectGarbage(t.Context(), false)
+		wantGCClockSkew(t, leader)
 		h.PushImage("meanwhile", 6003, 5000)
 		setClock(leader, 0)
 
@@ -116,9 +126,7 @@ func TestGCFailsWithSkewedFollowerClock(t *testing.T) {
 		f.Settle()
 		time.Sleep(5 * time.Minute)
 
-		if _, err := skewed.Admin().CollectGarbage(t.Context(), false); err == nil {
-			t.Error("CollectGarbage succeeded on a server with a skewed clock; want an error")
-		}
+		wantGCClockSkew(t, skewed)
 		h.Want(http.StatusOK, http.MethodHead, "/blobs/"+unfinished.Digest.String(), nil)
 	})
 }

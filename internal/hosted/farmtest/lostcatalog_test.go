@@ -58,8 +58,9 @@ func wantCatalogLost(t *testing.T, f *testfarm.Farm) {
 		}
 	}
 
-	if _, err := server.BackUpCatalog(t.Context(), &bytes.Buffer{}); err == nil {
-		t.Error("BackUpCatalog succeeded after the catalog was lost; want an error")
+	_, err = server.BackUpCatalog(t.Context(), &bytes.Buffer{})
+	if err == nil || !strings.Contains(err.Error(), "catalog lost") {
+		t.Errorf(`BackUpCatalog() = %v; want an error containing "catalog lost"`, err)
 	}
 }
 
@@ -304,9 +305,10 @@ func TestStatusReportsHostWithOldCatalog(t *testing.T) {
 		old.Start()
 		time.Sleep(time.Minute)
 		s, err := f.Nodes[0].Admin().Status(t.Context(), 5*time.Second)
-		if err != nil || !strings.Contains(s.Summary, "previously used a different catalog") ||
+		if err != nil || !strings.Contains(s.Summary, old.Name()+" previously used a different catalog") ||
 			!strings.Contains(s.Summary, "restore --force") {
-			t.Errorf(`Status() = %q, %v; want it to mention a different catalog and "restore --force"`, s.Summary, err)
+			t.Errorf(`Status() = %q, %v; want it to mention the old catalog on %s and "restore --force"`,
+				s.Summary, err, old.Name())
 		}
 
 		testfarm.RestoreCatalog(t, f, adminapi.Restore{Force: true})

@@ -84,14 +84,14 @@ func checkManifestBombs(t *testing.T, f *testfarm.Farm) {
 		"empty descriptors": fmt.Sprintf(`{%s,"layers":[%s{}]}`, config, strings.Repeat("{},", 1_000_000)),
 		"deep nesting": fmt.Sprintf(`{%s,"layers":[],"x":%s%s}`,
 			config, strings.Repeat("[", 100_000), strings.Repeat("]", 100_000)),
-		"too many annotations": fmt.Sprintf(`{%s,"layers":[],"annotations":{%s"z":"z"}}`,
+		"many malformed annotations": fmt.Sprintf(`{%s,"layers":[],"annotations":{%s"z":"z"}}`,
 			config, strings.Repeat(`"a":[],`, 300_000)),
 	} {
 		for _, ref := range []string{"bomb", testfarm.Sum256([]byte(raw)).String()} {
 			r := h.Node.Send(t.Context(), http.MethodPut, h.Name+"/manifests/"+ref, strings.NewReader(raw),
 				"Content-Type", oci.MediaTypeOCIManifest)
-			if r.Err == nil && r.Status != http.StatusBadRequest && r.Status != http.StatusRequestEntityTooLarge {
-				t.Errorf("PUT manifest with %s = %d %s; want 400 or 413", name, r.Status, r.Body)
+			if r.Status != http.StatusBadRequest && r.Status != http.StatusRequestEntityTooLarge {
+				t.Errorf("PUT manifest with %s = %d %s, %v; want 400 or 413", name, r.Status, r.Body, r.Err)
 			}
 			for _, n := range f.Nodes {
 				h.At(n).Want(http.StatusNotFound, http.MethodGet, "/manifests/"+ref, nil, testfarm.AcceptAll...)

@@ -200,6 +200,24 @@ func TestUploadTakeoverByLaterRequest(t *testing.T) {
 	t.Error("second PATCH did not take over the upload in any of 20 attempts")
 }
 
+// A request that takes over an upload must interrupt the previous writer, so that only one of them can append data.
+func TestUploadTakeoverInterruptsWriter(t *testing.T) {
+	withPipeServer(t, func(t *testing.T, c *pipeClient, _ *registrytest.Hosted) {
+		location := c.do("POST", "/v2/farm.internal/a/blobs/uploads/", nil).Header.Get("Location")
+		first := make(chan registrytest.Response, 1)
+		go func() { first <- c.do("PATCH", location, &slowReader{pause: 2 * time.Second, n: 100, reads: 2}) }()
+		time.Sleep(3 * time.Second) // the first request has sent half of its data
+
+		got := c.do("PATCH", location, strings.NewReader("x"))
+		if got.Status != 202 || got.Header.Get("Range") != "0-100" {
+			t.Errorf("second PATCH = %d %v; want 202 with Range 0-100", got.Status, got.Header)
+		}
+		if got := <-first; got.Status != 409 {
+			t.Errorf("first PATCH = %d %s; want 409", got.Status, got.Body)
+		}
+	})
+}
+
 // tryTakeover sends two overlapping PATCH requests for one upload and reports whether the second request succeeded.
 // The second request can lose if the server receives the two out of order.
 func tryTakeover(t *testing.T) bool {
@@ -248,7 +266,9 @@ func TestUnreadBodyDoesNotHoldConnection(t *testing.T) {
 			begin := time.Now()
 			method, path, _ := strings.Cut(request, " ")
 			writeRequestHeader(t, conn, method, path, 1000)
-			_, _ = io.ReadAll(conn)
+			if response, _ := io.ReadAll(conn); !bytes.HasPrefix(response, []byte("HTTP/1.1 ")) {
+				t.Errorf("%s: server sent %q; want an HTTP response", request, response)
+			}
 			if took := time.Since(begin); took > time.Minute {
 				t.Errorf("%s: connection stayed open for %v; want at most 1m", request, took)
 			}
@@ -360,6 +380,9 @@ func TestUploadBelowMinimumRateTimesOut(t *testing.T) {
 				time.Sleep(time.Minute)
 				if got := c.do("GET", location, nil); got.Status != 204 {
 					t.Errorf("GET upload after the timeout = %d; want 204", got.Status)
+				}
+				if got := c.do("PATCH", location, strings.NewReader("x")); got.Status != 202 {
+					t.Errorf("PATCH after the timeout = %d %s; want 202", got.Status, got.Body)
 				}
 
 				registrytest.WantError(t, "stalled manifest PUT", c.do("PUT", "/v2/farm.internal/a/manifests/x",

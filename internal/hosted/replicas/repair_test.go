@@ -104,7 +104,16 @@ func TestRepairNotTriggeredByRestart(t *testing.T) {
 				t.Fatalf("with %s down: Stats() = %+v, %d repairs; want under-replicated blobs, 0 at risk, 0 repairs",
 					n.id, s, f.repaired())
 			}
+
 			n.restart().awaitReady()
+			if got := f.repaired(); got != 0 { // check now, because the next restart resets a counter
+				t.Fatalf("repairs after restarting %s = %d; want 0", n.id, got)
+			}
+		}
+
+		time.Sleep(settleTime)
+		if got := f.repaired(); got != 0 {
+			t.Fatalf("repairs after all restarts = %d; want 0", got)
 		}
 
 		f.node("s2").kill()
@@ -203,8 +212,8 @@ func TestRepairReplacesCorruptReplica(t *testing.T) {
 		// Keep the reader out of the catalog, because adding a server could move the blob away from s2.
 		reader := f.start("reader", t.TempDir())
 		_, err = reader.peers.fetch(t.Context(), member.Member{ID: "s2", PeerAddr: "s2"}, d, reader.local, bad.limiter)
-		if err == nil {
-			t.Fatal("fetching a corrupt replica succeeded; want an error")
+		if err == nil || !strings.Contains(err.Error(), "does not match") {
+			t.Fatalf("fetch(corrupt replica) = %v; want a digest mismatch", err)
 		}
 
 		time.Sleep(settleTime)
@@ -348,7 +357,10 @@ func TestReleaseWaitsForAssignedServers(t *testing.T) {
 func TestReleaseRaceKeepsOneReplica(t *testing.T) {
 	withFarm(t, 2, nil, func(t *testing.T, f *farm) {
 		for range 50 {
-			d, _ := f.node("s1").replicate(10)
+			d, err := f.node("s1").replicate(10)
+			if err != nil {
+				t.Fatal(err)
+			}
 			time.Sleep(time.Second)
 
 			errs := make(chan error)
@@ -359,6 +371,17 @@ func TestReleaseRaceKeepsOneReplica(t *testing.T) {
 			if err := errors.Join(<-errs, <-errs); err != nil || f.holders(d) == 0 {
 				t.Fatalf("release() = %v, leaving %d replicas; want nil, leaving at least 1", err, f.holders(d))
 			}
+		}
+
+		// Without a competing call, release must give up the replica.
+		n := f.node("s1")
+		d, err := n.replicate(10)
+		if err != nil {
+			t.Fatal(err)
+		}
+		time.Sleep(time.Second)
+		if err := n.release(t.Context(), []task{{d, n.roster.servers()[1:]}}); err != nil || f.holders(d) != 1 {
+			t.Errorf("uncontended release() = %v, leaving %d replicas; want nil, leaving 1", err, f.holders(d))
 		}
 	})
 }

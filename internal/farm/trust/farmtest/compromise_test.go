@@ -4,6 +4,7 @@ import (
 	"errors"
 	"os"
 	"slices"
+	"strings"
 	"testing"
 	"time"
 
@@ -24,8 +25,9 @@ func TestCompromisedAgentCannotActAsServer(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 1})
 		server, agent := f.Nodes[0], f.Nodes[1]
-		if _, err := agent.Admin().CreateToken(t.Context(), true, 0); err == nil {
-			t.Error("agent created a server token; want an error")
+		_, err := agent.Admin().CreateToken(t.Context(), true, 0)
+		if err == nil || !strings.Contains(err.Error(), "is an agent") {
+			t.Errorf(`CreateToken() on an agent = %v; want an error containing "is an agent"`, err)
 		}
 
 		for name, intruder := range map[string]*attacker.Attacker{
@@ -43,13 +45,13 @@ func TestCompromisedAgentCannotActAsServer(t *testing.T) {
 				}
 			}
 
-			if raft, err := intruder.DialTLS(t.Context(), target.Address, attacker.ProtocolRaft); err == nil {
-				_ = raft.SetDeadline(time.Now().Add(3 * time.Minute))
-				if _, err := raft.Read(make([]byte, 1)); err == nil || errors.Is(err, os.ErrDeadlineExceeded) {
-					t.Errorf("Read on a Raft stream with %s = %v; want the stream closed", name, err)
-				}
-				_ = raft.Close()
+			raft, err := intruder.DialTLS(t.Context(), target.Address, attacker.ProtocolRaft)
+			testfarm.NoError(t, err) // the client finishes its handshake before the server checks the certificate
+			_ = raft.SetDeadline(time.Now().Add(3 * time.Minute))
+			if _, err := raft.Read(make([]byte, 1)); err == nil || errors.Is(err, os.ErrDeadlineExceeded) {
+				t.Errorf("Read on a Raft stream with %s = %v; want the stream closed", name, err)
 			}
+			_ = raft.Close()
 
 			forged := &trustpb.Revocations{
 				Entries: []*trustpb.Revocation{{Node: agent.ID(), Signature: []byte("signed")}},
@@ -163,8 +165,9 @@ func TestAgentTokenRotationLocksOutAttacker(t *testing.T) {
 		for _, target := range targets {
 			checkLockedOut(t, target)
 		}
-		if _, err := attacker.Join(t.Context(), f.Outside, server.GossipAddress(), old); err == nil {
-			t.Error("Join with the revoked token succeeded; want an error")
+		_, err = attacker.Join(t.Context(), f.Outside, server.GossipAddress(), old)
+		if err == nil || !strings.Contains(err.Error(), old.ID()+" was removed") {
+			t.Errorf("Join(revoked token) = %v; want an error saying that the token was removed", err)
 		}
 
 		f.Eventually("the host with the revoked token to leave the ring", func() bool {

@@ -78,6 +78,7 @@ func TestNodeWithoutTokenServesManifestsThenJoins(t *testing.T) {
 
 		n := f.Add(withoutToken(t))
 		testfarm.WantManifest(t, n, "library/waiting", i)
+		testfarm.NoError(t, testfarm.PullImage(t.Context(), n, "library/waiting", "latest"))
 		if !testfarm.HasAlarm(n, n.Config.Trust.TokenFile) || n.MustStatus().Trust.Waiting == "" {
 			t.Errorf("alarms = %q; want an alarm that mentions the missing token file", n.MustStatus().Alarms)
 		}
@@ -101,6 +102,7 @@ func TestServerWithoutTokenKeepsHostedImages(t *testing.T) {
 		n.Start()
 		time.Sleep(time.Hour) // give any periodic cleanup a chance to run
 		testfarm.WantManifest(t, n, "library/waiting", i)
+		testfarm.NoError(t, testfarm.PullImage(t.Context(), n, "library/waiting", "latest"))
 		if !testfarm.HasAlarm(n, "its server token is missing") {
 			t.Errorf("alarms = %q; want an alarm about the missing server token", n.MustStatus().Alarms)
 		}

@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"crypto/tls"
 	"crypto/x509"
+	"errors"
 	"io"
 	"net/http"
 	"strings"
@@ -49,6 +50,8 @@ func TestRegistryTLSUsesFarmCertificate(t *testing.T) {
 			if res, err := noCAClient.Get("https://" + registry + "/v2/"); err == nil {
 				_ = res.Body.Close()
 				t.Errorf("client without the CA got status %d from %s; want a TLS error", res.StatusCode, registry)
+			} else if !errors.As(err, new(x509.UnknownAuthorityError)) {
+				t.Errorf("GET from %s without the CA = %v; want an unknown authority error", registry, err)
 			}
 			if res, err := noCAClient.Get("http://" + registry + "/v2/"); err == nil {
 				_ = res.Body.Close()
@@ -110,6 +113,8 @@ func TestRegistryTLSUsesFarmCertificate(t *testing.T) {
 		if res, err := client.Get("https://" + testfarm.RegistryOverTLS(agent) + "/v2/"); err == nil {
 			_ = res.Body.Close()
 			t.Error("HTTPS request to an agent's registry succeeded; want an error")
+		} else if !strings.Contains(err.Error(), "remote error: tls") {
+			t.Errorf("HTTPS request to an agent's registry = %v; want the agent to abort the handshake", err)
 		}
 
 		if !strings.HasPrefix(ca.PEM, "-----BEGIN CERTIFICATE-----") || strings.Contains(ca.PEM, "KEY") {

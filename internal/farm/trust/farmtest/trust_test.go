@@ -102,8 +102,9 @@ func TestConnectionFloodDoesNotBlockJoinOrPull(t *testing.T) {
 		}
 
 		synctest.Wait()
-		if now := nodeGoroutines(); now > before+3000 {
-			t.Errorf("%d idle connections added %d goroutines; want at most 3000", count, now-before)
+		limit := min(3000, count*3/4) // always below one goroutine per connection
+		if now := nodeGoroutines(); now > before+limit {
+			t.Errorf("%d idle connections added %d goroutines; want at most %d", count, now-before, limit)
 		}
 
 		f.AddAgent(nil)
