@@ -8,6 +8,7 @@ import (
 	"reflect"
 	"slices"
 	"strconv"
+	"strings"
 	"testing"
 	"time"
 
@@ -96,8 +97,9 @@ func TestReplyFieldLimit(t *testing.T) {
 		t.Errorf("receive(maximum-length list) = %d images, %v; want %d", len(r.GetImages()), err, imageapi.MaxListed)
 	}
 
-	if _, err := receive(bytes.Repeat(one, maxReplyFields+1)); err == nil {
-		t.Error("receive accepted a reply that exceeds maxReplyFields; want an error")
+	_, err = receive(bytes.Repeat(one, maxReplyFields+1))
+	if err == nil || !strings.Contains(err.Error(), "too large") {
+		t.Errorf("receive(oversized reply) = %v; want a size limit error", err)
 	}
 }
 
@@ -173,7 +175,8 @@ func TestReplyFieldLimitCountsNestedFields(t *testing.T) {
 		engine.Running["a/"+strconv.Itoa(i)] = 1
 	}
 
-	if r, err := receive(marshal(t, &rolloutpb.ListStoredReply{Engine: engine})); err == nil {
-		t.Errorf("receive(oversized reply) returned %d running images; want an error", len(r.GetEngine().GetRunning()))
+	_, err := receive(marshal(t, &rolloutpb.ListStoredReply{Engine: engine}))
+	if err == nil || !strings.Contains(err.Error(), "too large") {
+		t.Errorf("receive(oversized reply) = %v; want a size limit error", err)
 	}
 }

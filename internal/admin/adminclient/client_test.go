@@ -41,7 +41,8 @@ func TestClientReportsUnreachableNode(t *testing.T) {
 	for _, address := range []string{"unix://" + dir + "/none", "unix://" + file, "http://" + closed.Addr().String()} {
 		_, err := newClient(t, address).Status(t.Context(), time.Second)
 		unreachable, ok := errors.AsType[*adminclient.UnreachableError](err)
-		if !ok || unreachable.Address != address || strings.Count(err.Error(), dir) > 1 {
+		_, endpoint, _ := strings.Cut(address, "://")
+		if !ok || unreachable.Address != address || strings.Count(err.Error(), endpoint) != 1 {
 			t.Errorf("Status() at %s = %v; want an UnreachableError that mentions the address once", address, err)
 		}
 	}

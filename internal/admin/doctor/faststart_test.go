@@ -41,8 +41,15 @@ func TestCheckIDMapsWarnsOnOldKernel(t *testing.T) {
 		if err := os.WriteFile(filepath.Join(dir, "osrelease"), []byte(kernel), 0o644); err != nil {
 			t.Fatal(err)
 		}
-		if got := checkIDMaps(root, imageapi.EngineStatus{Name: "containerd", FastStart: true}); len(got) != want {
+
+		got := checkIDMaps(root, imageapi.EngineStatus{Name: "containerd", FastStart: true})
+		if len(got) != want {
 			t.Errorf("checkIDMaps() on Linux %s = %v; want %d warnings", kernel, got, want)
+		}
+		for _, r := range got {
+			if r.Level != Warning || !strings.Contains(r.Text, "ID-mapped mounts") {
+				t.Errorf("checkIDMaps() on Linux %s = %v; want a warning about ID-mapped mounts", kernel, r)
+			}
 		}
 	}
 }

@@ -20,6 +20,9 @@ func TestStatusAdvisesKubectlInPod(t *testing.T) {
 			t.Errorf("with InPod = %v: summary = %q, advice = %q; want both to mention %s",
 				inPod, s.Summary, s.Warnings[0].Advice, want)
 		}
+		if !inPod && strings.Contains(s.Summary+s.Warnings[0].Advice, "kubectl") {
+			t.Errorf("on a host: summary = %q, advice = %q; want no kubectl advice", s.Summary, s.Warnings[0].Advice)
+		}
 	}
 }
 

@@ -31,10 +31,11 @@ func runFor(t *testing.T, m *monitor.Monitor, d time.Duration) {
 	}
 }
 
-// Total savings survive a restart, while the daily figure resets the next day. A corrupt state file is ignored.
+// Total savings survive a restart, while the daily figure resets at midnight UTC. A corrupt state file is ignored.
 func TestSavingsSurviveRestartAndResetDaily(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		file := filepath.Join(t.TempDir(), "f")
+		time.Sleep(12 * time.Hour) // the fake clock starts at midnight UTC
 		start := time.Now()
 		if err := os.WriteFile(file, []byte("damaged"), 0o600); err != nil {
 			t.Fatal(err)
@@ -47,7 +48,12 @@ func TestSavingsSurviveRestartAndResetDaily(t *testing.T) {
 		second.Served.Peer.Bytes = 5
 		runFor(t, newMonitor(file, &first), time.Hour)
 
-		time.Sleep(24 * time.Hour)
+		time.Sleep(time.Until(start.Add(12*time.Hour - time.Second)))
+		if got := newMonitor(file, &second).Status().Savings.Today.SavedBytes; got != 75 {
+			t.Errorf("today's savings one second before midnight = %d bytes; want 75", got)
+		}
+
+		time.Sleep(time.Second)
 		s := newMonitor(file, &second).Status()
 		v := s.Savings
 		if v.Total.SavedBytes != 75 ||

@@ -562,8 +562,12 @@ func FuzzGrant(f *testing.F) {
 		if err != nil {
 			t.Fatalf("Marshal(%+v) failed: %v", first, err)
 		}
-		if json.Unmarshal(raw, &second) != nil {
-			return // a rule without a pattern cannot be decoded again, but it matches nothing anyway
+		if err := json.Unmarshal(raw, &second); err != nil {
+			lacksPattern := func(r access.Rule) bool { return r.Match == auth.Pattern{} }
+			if slices.ContainsFunc(first.Rules, lacksPattern) || slices.Contains(first.Deploy, auth.Pattern{}) {
+				return // an empty pattern cannot be decoded again, but it matches nothing anyway
+			}
+			t.Fatalf("Unmarshal(%s) = %v; want nil", raw, err)
 		}
 
 		decisions := func(g access.Grant) (all []string) {
@@ -595,20 +599,20 @@ func TestCheckRightsValidatesSyntax(t *testing.T) {
 		"rules: [{match: a, who: '', allow: read}]": "rule 1: the `who` list contains an empty user name",
 		"rules: [{match: a, who: b, allow: [read, all]}]": `rule 1: unknown permission "all": ` +
 			"expected read, write, delete or deploy",
-		"rules: [{match: a, who: b, allow: read, x: y}]":   "x",
-		"rules: [{match: a, match: b, who: b, allow: []}]": "match",
-		"rules: {match: a}": "",
-		"rules: [a]":        "",
-		"rules: [{match: a, who: {b: c}, allow: read}]": "",
-		"rule: []":                  "rule",
-		"rules: []\n---\nrules: []": "",
+		"rules: [{match: a, who: b, allow: read, x: y}]":   "field x not found",
+		"rules: [{match: a, match: b, who: b, allow: []}]": `key "match" already defined`,
+		"rules: {match: a}": "cannot construct !!map",
+		"rules: [a]":        "cannot construct !!str",
+		"rules: [{match: a, who: {b: c}, allow: read}]": "cannot construct !!map",
+		"rule: []":                  "field rule not found",
+		"rules: []\n---\nrules: []": "expected single document",
 		"token: {realm: 'https://a', service: s, issuer: i}":         "token: keys: no key",
 		"token: {realm: 'x', service: s, issuer: i, keys: k}":        "token: realm: expected a URL",
 		"token: {realm: 'https://a', service: 's\"', issuer: i}":     "must not contain quotes",
-		"token: {realm: 'https://a', service: s, issuer: i, key: k}": "key",
+		"token: {realm: 'https://a', service: s, issuer: i, key: k}": "field key not found",
 		"token: {realm: 'https://u:p@a', service: s, issuer: i}":     "token: realm: expected a URL",
-		"[":   "",
-		"a b": "",
+		"[":   "did not find expected node content",
+		"a b": "cannot construct !!str",
 	} {
 		err := access.CheckRights("farm.internal", []byte(text))
 		if err == nil || !strings.Contains(err.Error(), want) {

@@ -311,11 +311,18 @@ func TestProxySendsHostedRequestsOnlyToNode(t *testing.T) {
 	}
 
 	mustServe(t, client, "GET", "https://FARM.internal:5000/v2/", "", "node /v2/ token")
-	mustServe(t, client, "GET", "https://farm.internal/livez", "", "")
-	mustServe(t, client, "GET", "http://farm.internal/v2/", "", "")
+
+	wantRejected := func(url string, want int) {
+		t.Helper()
+		if got := mustServe(t, client, "GET", url, "", "").StatusCode; got != want {
+			t.Errorf("GET %s: status = %d; want %d", url, got, want)
+		}
+	}
+	wantRejected("https://farm.internal/livez", http.StatusNotFound)
+	wantRejected("http://farm.internal/v2/", http.StatusBadGateway)
 
 	f.node.Close()
-	mustServe(t, client, "GET", "https://farm.internal/v2/a/manifests/1", "", "")
+	wantRejected("https://farm.internal/v2/a/manifests/1", http.StatusBadGateway)
 }
 
 func TestProxyTunnelsOtherTrafficViaParent(t *testing.T) {

@@ -256,7 +256,11 @@ func TestCheckHubVerification(t *testing.T) {
 		e := dockerWith(t, map[string]string{c.file: c.text})
 		e.queryDocker = fakeDockerQuery(c.version, classicStore)
 
-		if err := e.CheckHubVerification(t.Context(), mirror); (err != nil) != c.wantExposed {
+		err := e.CheckHubVerification(t.Context(), mirror)
+		if err != nil && !strings.Contains(err.Error(), "does not verify Docker Hub's certificate") {
+			t.Errorf("CheckHubVerification for Docker %s with %q failed unexpectedly: %v", c.version, c.text, err)
+		}
+		if (err != nil) != c.wantExposed {
 			t.Errorf("CheckHubVerification for Docker %s with %q = %v; want an error: %t",
 				c.version, c.text, err, c.wantExposed)
 		}

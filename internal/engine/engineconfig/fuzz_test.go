@@ -55,7 +55,7 @@ func FuzzConfigFiles(f *testing.F) {
 	const cri = "version = 2\n[plugins.\"io.containerd.grpc.v1.cri\".containerd]\n"
 	files := []struct {
 		engine, name string
-		seeds        []string
+		seeds        []string // Plan must accept the first seed
 	}{
 		{"docker", daemonFile, []string{
 			`{"z":1e3,"registry-mirrors":["https://a"],"features":{"cdi":true},"insecure-registries":["a/8"]}`,
@@ -89,6 +89,9 @@ func FuzzConfigFiles(f *testing.F) {
 			must(t, os.WriteFile(path, []byte(text), 0o644))
 			changes, err := e.Plan(t.Context(), mirror)
 			if err != nil {
+				if text == file.seeds[0] {
+					t.Errorf("Plan for %s with %q = %v; want nil", file.name, text, err)
+				}
 				return "", err
 			}
 

@@ -25,7 +25,7 @@ EnvironmentFiles=`+dir+`/def* (ignore_errors=no)
 EnvironmentFiles=`+dir+`/missing (ignore_errors=yes)
 EnvironmentFiles=`+dir+`/own (ignore_errors=no)
 `, dir+"/own")
-	delete(env, "# HTTP_PROXY")
+	delete(env, "# HTTP_PROXY") // a comment may leave an unused key, but must not override HTTP_PROXY
 
 	want := environment{
 		"HTTP_PROXY":  "http://u:a'b@manager",

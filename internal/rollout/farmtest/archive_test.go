@@ -468,16 +468,17 @@ func TestImportRequiresServerOperator(t *testing.T) {
 
 		hidden := oci.ImportPaths + "docker.io/" + testfarm.Web
 		attacker := server.DialAs(f.Attacker())
-		for _, uri := range []string{
-			"farm.internal/" + hidden + "/manifests/stable", hidden + "/manifests/stable?ns=farm.internal",
-			testfarm.Web + "/manifests/stable",
+		for uri, want := range map[string]int{
+			"farm.internal/" + hidden + "/manifests/stable": http.StatusBadRequest,
+			hidden + "/manifests/stable?ns=farm.internal":   http.StatusBadRequest,
+			testfarm.Web + "/manifests/stable":              http.StatusForbidden,
 		} {
 			for _, method := range []string{http.MethodPut, http.MethodDelete} {
 				direct := server.Send(ctx, method, uri, bytes.NewReader(i.Raw), "Content-Type", i.MediaType).Status
-				relayed := testfarm.RelayRequest(ctx, attacker, "", method, "/v2/"+uri, nil)
-				if direct/100 != 4 || relayed/100 != 4 {
-					t.Errorf("%s %s = %d directly and %d via a compromised agent; want 4xx for both",
-						method, uri, direct, relayed)
+				relayed := testfarm.RelayRequest(ctx, attacker, "", method, "/v2/"+uri, i.Raw)
+				if direct != want || relayed != want {
+					t.Errorf("%s %s = %d directly and %d via a compromised agent; want %d for both",
+						method, uri, direct, relayed, want)
 				}
 			}
 		}

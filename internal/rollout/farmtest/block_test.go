@@ -255,8 +255,8 @@ func TestBlockRemovesPinsAndWarmupJobs(t *testing.T) {
 	})
 }
 
-// Servers normally keep a copy of every running image, but stop trying to do so once the image is blocked.
-func TestBlockStopsRetainingRunningImage(t *testing.T) {
+// A server that has no space for a running image stops reporting the image once it is blocked.
+func TestBlockClearsImagesWithoutSpace(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.RolloutFarm(t, 1, func(_ int, c *node.Config) { c.Store.MaxHosted = mib })
 		bad := testfarm.PutImage(t, f, 3630, testfarm.Web, "stable", 2*mib)

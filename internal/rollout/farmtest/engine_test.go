@@ -2,6 +2,7 @@ package farmtest
 
 import (
 	"fmt"
+	"math"
 	"net/http"
 	"slices"
 	"strings"
@@ -222,14 +223,16 @@ func TestWarmIncludesServersWithEngine(t *testing.T) {
 // A pin with a TTL reports its expiry in a warning and a metric. A pin without a TTL causes no warning.
 func TestPinExpiryWarning(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
-		f, scrape := testfarm.ScrapedFarm(t)
+		f := testfarm.RolloutFarm(t, 1)
 		f.SettleCatalog(f.Nodes...)
 		testfarm.WantStable(t, testfarm.PutImage(t, f, 2730, testfarm.Web, "stable", 2048), f.Nodes...)
 
 		testfarm.RunImageCommand(t, f, imageapi.SetPin, testfarm.WebStable, imageapi.Request{TTLSeconds: testfarm.Hour})
-		if got := testfarm.WarningsOf(t, f, adminapi.WarnPin); !strings.Contains(got, "expires at") ||
-			!strings.Contains(scrape(), "\np2pd_pin_remaining_seconds 3") {
-			t.Errorf("warnings = %s; want an expiry warning, and p2pd_pin_remaining_seconds near 3600", got)
+		if got := testfarm.WarningsOf(t, f, adminapi.WarnPin); !strings.Contains(got, "expires at") {
+			t.Errorf("warnings = %s; want an expiry warning", got)
+		}
+		if got := f.Nodes[0].Metric("p2pd_pin_remaining_seconds"); math.IsNaN(got) || math.Abs(got-3600) > 60 {
+			t.Errorf("p2pd_pin_remaining_seconds = %v; want within 60 of 3600", got)
 		}
 
 		testfarm.RunImageCommand(t, f, imageapi.SetPin, testfarm.WebStable, imageapi.Request{})

@@ -323,7 +323,7 @@ func TestPinPrivateImageDuringOutage(t *testing.T) {
 		i := testfarm.PutImage(t, f, 1462, testfarm.SecretRepo, "stable", 2048)
 		testfarm.WarmAll(t, f, testfarm.SecretRepo+":stable", testfarm.Hour)
 
-		f.Hub.MustFault(hub.Fault{Do: hub.Status, Status: http.StatusServiceUnavailable})
+		outage := f.Hub.MustFault(hub.Fault{Do: hub.Status, Status: http.StatusServiceUnavailable})
 		time.Sleep(10 * time.Minute) // let the cached denial of anonymous access expire
 
 		name := testfarm.SecretRepo + ":stable@" + i.Digest.String()
@@ -334,6 +334,19 @@ func TestPinPrivateImageDuringOutage(t *testing.T) {
 		r := f.Nodes[1].Request(t.Context(), http.MethodGet, testfarm.SecretRepo+"/manifests/stable")
 		if r.Status < 400 {
 			t.Errorf("GET manifest without credentials = %d; want an error status", r.Status)
+		}
+
+		testfarm.PutImage(t, f, 1463, testfarm.SecretRepo, "stable", 2048) // move the upstream tag
+		if err := f.Hub.ClearFault(outage); err != nil {
+			t.Fatal(err)
+		}
+		f.Eventually("an authorized request to succeed", func() bool {
+			r = f.Nodes[1].Request(t.Context(), http.MethodGet, testfarm.SecretRepo+"/manifests/stable",
+				testfarm.BearerOf(t, f, "alice", testfarm.SecretRepo)...)
+			return r.Status == http.StatusOK
+		})
+		if got := r.Header.Get("Docker-Content-Digest"); got != i.Digest.String() {
+			t.Errorf("digest after the outage = %q; want the pinned digest %s", got, i.Digest)
 		}
 	})
 }

@@ -13,7 +13,7 @@ import (
 	"github.com/pullonce/pullonce/test/testfarm"
 )
 
-// A pushed image stays warm for at most two hours. Removing the image cancels its warm-up job.
+// A push starts a warm-up job with a TTL of two hours. Removing the image cancels the job.
 func TestOnPushWarmupLifetime(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		match, _ := auth.ParsePattern("stolen")
@@ -29,8 +29,8 @@ func TestOnPushWarmupLifetime(t *testing.T) {
 				imageapi.Request{}).Images[0].WarmUntil
 			return !until.IsZero()
 		})
-		if left := time.Until(until); left > 2*time.Hour {
-			t.Errorf("warm-up job expires in %v; want at most 2h", left)
+		if left := time.Until(until); left < 115*time.Minute || left > 2*time.Hour {
+			t.Errorf("warm-up job expires in %v; want between 1h55m and 2h", left)
 		}
 
 		testfarm.RunImageCommand(t, f, imageapi.Remove, repo.Name+":1", imageapi.Request{})

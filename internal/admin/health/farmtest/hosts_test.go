@@ -31,12 +31,18 @@ func TestStatusListsMissingHostUntilRemoved(t *testing.T) {
 			})
 		}
 
+		f.Eventually("the server to see the agent as active", func() bool {
+			_, state := testfarm.StatusAt(t, server, agent.ID())
+			return state == member.Active
+		})
+
 		_, err := agent.Admin().RemoveNode(t.Context(), lost.ID())
 		if err == nil || !strings.Contains(err.Error(), "run this on a server") {
 			t.Errorf("RemoveNode() on an agent = %v; want an error that advises using a server", err)
 		}
-		if _, err := server.Admin().RemoveNode(t.Context(), agent.ID()); err == nil {
-			t.Error("RemoveNode() of a live host = nil; want an error")
+		_, err = server.Admin().RemoveNode(t.Context(), agent.ID())
+		if err == nil || !strings.Contains(err.Error(), "the host is running") {
+			t.Errorf("RemoveNode() of a live host = %v; want an error that the host is running", err)
 		}
 
 		f.Eventually("RemoveNode to succeed", func() bool {

@@ -214,7 +214,8 @@ func TestNewHostUnpacksPinnedImagesFirst(t *testing.T) {
 		engine := testfarm.AttachP2pengine(t, f, f.AddAgent(nil))
 		time.Sleep(time.Minute)
 		engine.Change(func(*p2pengineapi.Report) {
-			if got := engine.Orders.Images; len(got) != 2 || got[0].Image != wanted {
+			got := engine.Orders.Images
+			if len(got) != 2 || got[0].Image != wanted || got[1].Image.Repository.Path != "a/first" {
 				t.Errorf("Orders.Images = %+v; want %s followed by a/first", got, wanted)
 			}
 		})
@@ -230,8 +231,15 @@ func TestEngineLongPollDoesNotDelayShutdown(t *testing.T) {
 
 		var poll sync.WaitGroup
 		defer poll.Wait()
-		poll.Go(func() { _, _ = client.EngineOrders(t.Context(), p2pengineapi.Report{Version: orders.Version}) })
+		returned := make(chan error, 1)
+		poll.Go(func() {
+			_, err := client.EngineOrders(t.Context(), p2pengineapi.Report{Version: orders.Version})
+			returned <- err
+		})
 		time.Sleep(time.Second)
+		if len(returned) > 0 {
+			t.Fatalf("EngineOrders() returned before Stop() with error %v; want it to be pending", <-returned)
+		}
 
 		start := time.Now()
 		f.Nodes[0].Stop()
