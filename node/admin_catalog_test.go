@@ -120,9 +120,13 @@ func TestRestorePausesGCWhenInterrupted(t *testing.T) {
 		adminapi.Restore{Backup: &backup, Force: true})
 
 	// Wait for a catalog leader, because garbage collection is also paused while there is no leader.
-	for end := time.Now().Add(3 * time.Minute); time.Now().Before(end); {
-		if _, err := n.catalog.Index(t.Context()); err == nil {
+	for end := time.Now().Add(3 * time.Minute); ; {
+		_, err := n.catalog.Index(t.Context())
+		if err == nil {
 			break
+		}
+		if time.Now().After(end) {
+			t.Fatalf("Index() 3m after the restore = %v; want nil", err)
 		}
 	}
 

@@ -65,7 +65,18 @@ func TestStopCancelsUpstreamRequests(t *testing.T) {
 		manifestErr <- err
 	}()
 
+	findRequest := func() (stacks []byte, found bool) {
+		stacks = make([]byte, 1<<20)
+		stacks = stacks[:runtime.Stack(stacks, true)]
+		return stacks, bytes.Contains(stacks, []byte("mirror.(*Mirror)")) ||
+			bytes.Contains(stacks, []byte("mirror.(*sharedRequests)"))
+	}
+
 	<-requested
+	if stacks, found := findRequest(); !found {
+		t.Errorf("no goroutine matches the in-flight upstream request; want at least one:\n%s", stacks)
+	}
+
 	cancelCaller()
 	if err := <-manifestErr; !errors.Is(err, context.Canceled) {
 		t.Errorf("Manifest() after cancellation = %v; want %v", err, context.Canceled)
@@ -76,10 +87,7 @@ func TestStopCancelsUpstreamRequests(t *testing.T) {
 		t.Errorf("Run = %v; want nil", err)
 	}
 
-	stacks := make([]byte, 1<<20)
-	stacks = stacks[:runtime.Stack(stacks, true)]
-	if bytes.Contains(stacks, []byte("mirror.(*Mirror)")) ||
-		bytes.Contains(stacks, []byte("mirror.(*sharedRequests)")) {
+	if stacks, found := findRequest(); found {
 		t.Errorf("upstream request is still in flight after Run returned; want it cancelled:\n%s", stacks)
 	}
 }

@@ -176,10 +176,12 @@ func TestRegctlPullsImage(t *testing.T) {
 	}
 	c.pull(index)
 
-	resumed := send(t, server, "GET", "/v2/library/app/blobs/"+img.Layers[0].Digest.String()+c.query, "Range",
-		"bytes=10-48000")
-	if resumed.Status != 206 {
-		t.Errorf("GET with Range bytes=10-48000 = %d; want 206", resumed.Status)
+	path := "/v2/library/app/blobs/" + img.Layers[0].Digest.String() + c.query
+	want := send(t, server, "GET", path).Body[10:48001]
+	resumed := send(t, server, "GET", path, "Range", "bytes=10-48000")
+	if resumed.Status != 206 || resumed.Body != want {
+		t.Errorf("GET with Range bytes=10-48000 = %d with %d bytes; want 206 with those %d bytes of the layer",
+			resumed.Status, len(resumed.Body), len(want))
 	}
 }
 

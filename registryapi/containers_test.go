@@ -53,10 +53,14 @@ func TestContainerPortAllowsOnlyAuthorizedReads(t *testing.T) {
 			t.Errorf("%s with credentials = %d; want 200", request, status)
 		}
 
+		want := http.StatusMethodNotAllowed
+		if method == http.MethodGet || method == http.MethodHead {
+			want = http.StatusUnauthorized
+		}
 		grant := "docker/26.1.5 UpstreamClient(" + p2pengineapi.UserAgent("SECRET") + ")"
 		got := registrytest.Send(t, server, "127.0.0.1:5000", method, path, nil, "User-Agent", grant).Status
-		if got < http.StatusBadRequest {
-			t.Errorf("%s with a p2pengine grant = %d; want an error status", request, got)
+		if got != want {
+			t.Errorf("%s with a p2pengine grant = %d; want %d", request, got, want)
 		}
 	}
 

@@ -66,7 +66,11 @@ func TestEngineGrantAllowsOnlyLocalReads(t *testing.T) {
 	} {
 		got := registrytest.Send(t, server, c.host, c.method, c.path, nil, c.header...)
 		gotBasic := strings.HasPrefix(got.Header.Get("WWW-Authenticate"), "Basic")
-		if allowed := got.Status < http.StatusBadRequest; allowed != c.allowed || gotBasic != c.wantBasic {
+		allowed := got.Status == http.StatusOK
+		if !allowed && got.Status != http.StatusUnauthorized && got.Status != http.StatusForbidden {
+			t.Errorf("%s: status = %d; want 200, 401 or 403", c.name, got.Status)
+		}
+		if allowed != c.allowed || gotBasic != c.wantBasic {
 			t.Errorf("%s: status = %d, Basic challenge = %v; want allowed = %v, Basic challenge = %v",
 				c.name, got.Status, gotBasic, c.allowed, c.wantBasic)
 		}

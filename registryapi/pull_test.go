@@ -137,6 +137,7 @@ func TestManifestHasWarningHeaderWhenStale(t *testing.T) {
 	}
 }
 
+// The handler checks a manifest's reported digest and size. It relies on the Registry to verify the content.
 func TestManifestCorruptionReturns500(t *testing.T) {
 	registry := registrytest.NewMemory()
 	img := registry.AddImage("docker.io", "library/app", "1")
@@ -206,7 +207,7 @@ func TestBlobWithZeroLength(t *testing.T) {
 	registrytest.WantError(t, "range request for an empty blob", got, 416, "RANGE_INVALID")
 }
 
-// A blob is accessible only through a repository that references it (P6).
+// The handler looks up a blob in the requested repository, even for a conditional request (P6).
 func TestBlobIsScopedToRepository(t *testing.T) {
 	registry := registrytest.NewMemory()
 	img := registry.AddImage("docker.io", "library/app", "1")
@@ -360,7 +361,10 @@ func TestTagListLinkPointsToMirror(t *testing.T) {
 }
 
 func TestTagListWithZeroLimitIsEmpty(t *testing.T) {
-	server := serve(t, registrytest.Config(), registrytest.NewMemory())
+	registry := registrytest.NewMemory()
+	registry.AddImage("docker.io", "library/app", "1")
+	server := serve(t, registrytest.Config(), registry)
+
 	got := send(t, server, "GET", "/v2/library/app/tags/list?n=0")
 	if got.Status != 200 || got.Body != `{"name":"library/app","tags":[]}` || got.Header.Get("Link") != "" {
 		t.Errorf("GET tags/list?n=0 = %d %s, Link %q; want 200 with no tags and no Link header",

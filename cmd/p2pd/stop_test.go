@@ -203,6 +203,8 @@ func TestShutdownEnforcesGracePeriod(t *testing.T) {
 	}
 }
 
+// p2pd exits cleanly after two consecutive signals. The second signal does not always arrive during the shutdown,
+// because the kernel may merge it with the first.
 func TestShutdownToleratesSecondSignal(t *testing.T) {
 	testsize.SkipIfShort(t)
 	t.Parallel()

@@ -3,6 +3,7 @@ package main
 import (
 	"os"
 	"runtime"
+	"runtime/pprof"
 	"strconv"
 	"testing"
 
@@ -14,8 +15,16 @@ func TestShortTimeSlicesApplyToAllThreads(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	for range 4 { // threads that start later inherit the time slice
-		go runtime.LockOSThread()
+	// Occupy enough threads to make the runtime start new ones, which must inherit the time slice.
+	locked := make(chan struct{})
+	for range pprof.Lookup("threadcreate").Count() {
+		go func() {
+			runtime.LockOSThread()
+			defer runtime.UnlockOSThread()
+			locked <- struct{}{}
+			<-t.Context().Done()
+		}()
+		<-locked
 	}
 
 	threads, err := os.ReadDir("/proc/self/task")

@@ -118,10 +118,13 @@ func TestPortConflictDoesNotBlockPulls(t *testing.T) {
 
 func TestHungWebhookDoesNotDelayOtherRepos(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
-		var called atomic.Bool
+		var called, hung atomic.Bool
 		f := testfarm.New(t, hub.Config{})
 		hook := f.Serve(func(http.ResponseWriter, *http.Request) { called.Store(true) })
-		unresponsive := "http://" + f.Listen(f.Outside, ":0").Addr().String()
+		unresponsive := f.Serve(func(http.ResponseWriter, *http.Request) {
+			hung.Store(true)
+			<-t.Context().Done()
+		})
 		noisy, _ := auth.ParsePattern("noisy/*")
 		team, _ := auth.ParsePattern("team/*")
 		f.Start(testfarm.Options{Servers: 1, Change: func(_ int, c *node.Config) {
@@ -137,6 +140,9 @@ func TestHungWebhookDoesNotDelayOtherRepos(t *testing.T) {
 
 		testfarm.HostedAt(t, f.Nodes[0], testfarm.Web).PushSmallImage(100, "1")
 		time.Sleep(5 * time.Second)
+		if !hung.Load() {
+			t.Error("unresponsive webhook was not called; want at least 1 call")
+		}
 		if !called.Load() {
 			t.Error("webhook was not called within 5s of the push")
 		}

@@ -35,11 +35,14 @@ func TestDistributeFillsLayersToSize(t *testing.T) {
 
 func TestMakeImageWorksWithoutGoToolchain(t *testing.T) {
 	t.Setenv("PATH", "")
-	image, err := makeImage(t.Context(), t.TempDir(), []int64{300 << 10, 40 << 10})
+	image, err := makeImage(t.Context(), t.TempDir(), []int64{300 << 10, minFile - 1}) // no file fits in layer 2
 	if err != nil {
 		t.Fatal(err)
 	}
 	if n := image.UniqueBytes(); len(image.Layers) != 2 || n < 300<<10 {
-		t.Errorf("image has %d layers and %d bytes; want 2 layers and at least %d bytes", len(image.Layers), n, 300<<10)
+		t.Fatalf("image has %d layers and %d bytes; want 2 layers and at least %d bytes", len(image.Layers), n, 300<<10)
+	}
+	if got := image.Layers[1].Size; got < minFile-1 {
+		t.Errorf("padded layer has %d bytes; want at least %d", got, minFile-1)
 	}
 }

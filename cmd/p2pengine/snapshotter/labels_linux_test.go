@@ -8,6 +8,7 @@ import (
 	"os"
 	"path/filepath"
 	"strings"
+	"sync/atomic"
 	"syscall"
 	"testing"
 
@@ -64,7 +65,9 @@ func FuzzLabels(f *testing.F) {
 			return // without a chain ID, this is a container snapshot, whose labels come from the engine
 		}
 
+		var queried atomic.Bool
 		s.node = emptyNode{onQuery: func(q p2pengineapi.LayerQuery) {
+			queried.Store(true)
 			if q.Image != image || q.Digest.IsZero() || !strings.Contains(layer+","+layers, q.Digest.String()) {
 				t.Errorf("OpenLayer query = %+v; want an image and digest from the labels", q)
 			}
@@ -91,6 +94,9 @@ func FuzzLabels(f *testing.F) {
 		mounts, err := s.Prepare(ctx, key, "", labels)
 		if err != nil {
 			t.Fatalf("Prepare() = %v; want nil", err)
+		}
+		if chain == a && layer == a && !queried.Load() {
+			t.Error("Prepare() with valid digests did not query the node; want an OpenLayer call")
 		}
 
 		dir, statErr := os.Stat(mounts[0].Source)

@@ -225,8 +225,9 @@ func TestSystemPrepareFailsOnUnmountableLayer(t *testing.T) {
 	h.must(os.WriteFile(h.glob("snapshots/*/" + imageName)[0], make([]byte, 8192), 0o600))
 	h.start()
 
-	if _, err := h.Prepare(t.Context(), h.key("container"), top); err == nil {
-		t.Error("Prepare() on an unmountable layer succeeded; want an error")
+	_, err = h.Prepare(t.Context(), h.key("container"), top)
+	if err == nil || !strings.Contains(err.Error(), "cannot mount the unpacked layer") {
+		t.Errorf("Prepare() on an unmountable layer = %v; want a mount error", err)
 	}
 }
 
@@ -282,8 +283,9 @@ func TestSystemPendingLayerIsVerifiedBeforeUse(t *testing.T) {
 			prepareErr, waitErr)
 	}
 
-	if _, err := h.Prepare(t.Context(), "ns/3/container", name); err == nil {
-		t.Error("Prepare() on the forged layer succeeded; want an error")
+	_, err := h.Prepare(t.Context(), "ns/3/container", name)
+	if err == nil || !strings.Contains(err.Error(), "was not fully downloaded") {
+		t.Errorf("Prepare() on the forged layer = %v; want an error about an incomplete layer", err)
 	}
 	if _, err := h.Stat(t.Context(), name); !errdefs.IsNotFound(err) {
 		t.Errorf("Stat(forged layer) = %v; want NotFound", err)
@@ -377,17 +379,21 @@ func TestSystemPrepareFailsOnMissingLayerFile(t *testing.T) {
 	}
 }
 
-// The onOpen callback requests the original layer. It must run while the unpacked layer is still downloading.
+// The onOpen callback must run while the unpacked layer is still downloading.
 func TestSystemDownloadCallsOnOpenEarly(t *testing.T) {
 	h := newHost(t)
-	started := make(chan struct{})
-	h.downloads.onOpen = func(context.Context, p2pengineapi.LayerQuery, p2pengineapi.Layer) { close(started) }
+	gate, open := context.WithTimeout(t.Context(), time.Minute) // the timeout prevents a hang if onOpen runs late
+	defer open()
+	h.downloads.onOpen = func(context.Context, p2pengineapi.LayerQuery, p2pengineapi.Layer) { open() }
 	h.serve = func(_ context.Context, _ p2pengineapi.LayerQuery, image []byte) (io.Reader, error) {
-		return gatedReader{bytes.NewReader(image), started}, nil
+		return gatedReader{bytes.NewReader(image), gate.Done()}, nil
 	}
 
 	_, _, err := h.pull(pullSpec{layers: [][]byte{archiveOf(t, file("a", "1"))}})
 	h.must(err)
+	if !errors.Is(gate.Err(), context.Canceled) {
+		t.Error("onOpen was not called during the download; want a call within 1m")
+	}
 	if len(h.glob("snapshots/*/"+imageName)) != 1 {
 		t.Error("the layer was not mounted")
 	}
