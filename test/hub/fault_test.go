@@ -189,8 +189,9 @@ func TestFaultsMakeEndpointUnreachable(t *testing.T) {
 
 		id := h.MustFault(hub.Fault{Kind: hub.Manifest, Do: effect})
 		r := c.do("GET", manifestPath)
-		if r.err == nil || effect == hub.Refuse && !errors.Is(r.err, syscall.ECONNREFUSED) {
-			t.Errorf("GET with a %s fault = %d, %v; want a connection error", effect, r.status, r.err)
+		if r.err == nil || errors.Is(r.err, syscall.ECONNREFUSED) != (effect == hub.Refuse) {
+			t.Errorf("GET with a %s fault = %d, %v; want a connection error (ECONNREFUSED only for refuse)",
+				effect, r.status, r.err)
 		}
 		c.login("", "", "repository:library/app:pull") // the token service is still available
 

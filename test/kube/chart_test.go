@@ -81,19 +81,19 @@ func TestGuideRotatesTokensForProduction(t *testing.T) {
 
 func TestChartRejectsInvalidValues(t *testing.T) {
 	for values, want := range map[string]string{
-		"image.repository=": "repository",
+		"image.repository=": "/image/repository",
 		"servers.allowAnyNode=false,servers.nodeSelector.role=infra": "node-restriction",
 		"image.repository=a/b,servers.allowAnyNode=false":            "servers.nodeSelector",
 		"image.repository=farm.internal/pullonce":                    "must not be in the farm",
-		"image.repository=a/b,server.replicas=1":                     "server",
-		"image.repository=a/b,servers.replicas=0":                    "replicas",
+		"image.repository=a/b,server.replicas=1":                     "'server' not allowed",
+		"image.repository=a/b,servers.replicas=0":                    "/servers/replicas",
 		"image.repository=a/b,registryService.enabled=true":          "needs config.hosted.prefix",
 
 		"image.repository=a/b,p2pengine.enabled=true,containerd.socket=": "p2pengine needs containerd.socket",
 
-		"image.repository=a/b,image.digest=latest":                    "digest",
+		"image.repository=a/b,image.digest=latest":                    "/image/digest",
 		"image.repository=a/b,config.cache.maxsize=1GB":               "maxsize",
-		"image.repository=a/b,config.cache=1GB":                       "cache",
+		"image.repository=a/b,config.cache=1GB":                       "/config/cache",
 		"image.repository=a/b,agents.config.egres=no":                 "egres",
 		"image.repository=a/b,servers.config.upstreams.a.pasword=b":   "pasword",
 		"image.repository=a/b,config.hosted.retention[0].keep_last=1": "keep_last",

@@ -27,6 +27,8 @@ type container struct {
 	Security    map[string]any `yaml:"securityContext"`
 }
 
+type toleration struct{ Key, Operator, Value, Effect string }
+
 // An object holds the Kubernetes manifest fields that the tests inspect.
 type object struct {
 	Kind     string
@@ -40,6 +42,7 @@ type object struct {
 				InitContainers []container `yaml:"initContainers"`
 				Containers     []container
 				Volumes        []map[string]any
+				Tolerations    []toleration
 				NodeSelector   map[string]string `yaml:"nodeSelector"`
 				Security       map[string]any    `yaml:"securityContext"`
 			}
@@ -233,6 +236,16 @@ func TestChartKeepsServerTokenOnServerNodes(t *testing.T) {
 		if got := find(t, objects, name).Spec.Template.Spec.NodeSelector; got["pool"] != "servers" {
 			t.Errorf("%s: nodeSelector = %v; want pool=servers from servers.nodeSelector", name, got)
 		}
+	}
+
+	var mounters []string
+	for _, o := range objects {
+		if strings.Contains(fmt.Sprint(o.Spec.Template.Spec.Volumes), "own-server") { // tokens.serverSecret
+			mounters = append(mounters, o.String())
+		}
+	}
+	if want := []string{"StatefulSet/release-pullonce-server"}; !slices.Equal(mounters, want) {
+		t.Errorf("workloads that mount the server token = %v; want %v", mounters, want)
 	}
 }
 

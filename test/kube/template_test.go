@@ -5,7 +5,6 @@ package kube_test
 import (
 	"os"
 	"path/filepath"
-	"strings"
 	"testing"
 )
 
@@ -29,12 +28,14 @@ func TestChartCleanupValueControlsHooks(t *testing.T) {
 }
 
 func TestChartStartupTaintWithNullTolerations(t *testing.T) {
-	out, err := helm(t, "template", chart, "--set",
+	objects := render(t, "release", chart, "--set",
 		"servers.allowAnyNode=true,startupTaint.enabled=true,agents.tolerations=null,servers.tolerations=null")
 
-	want := `tolerations: [{"key":"` + startupTaint + `","operator":"Exists"}]`
-	if err != nil || !strings.Contains(out, want) {
-		t.Errorf("helm template = %.300q, %v; want %s", out, err, want)
+	want := toleration{Key: startupTaint, Operator: "Exists"}
+	for _, name := range []string{"DaemonSet/release-pullonce-agent", "StatefulSet/release-pullonce-server"} {
+		if got := find(t, objects, name).Spec.Template.Spec.Tolerations; len(got) != 1 || got[0] != want {
+			t.Errorf("%s: tolerations = %+v; want only %+v", name, got, want)
+		}
 	}
 }
 

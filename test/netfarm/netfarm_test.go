@@ -187,9 +187,18 @@ func TestStartReportsEarlyExitWithLog(t *testing.T) {
 func TestCloseReleasesAllResources(t *testing.T) {
 	farm := systemtest.NewFarm(t)
 	h := addHost(t, farm, "a", netfarm.NetworkLink{})
+	pidFile := filepath.Join(h.Dir(), "child.pid")
+	var child int
 	p, err := h.Start(t.Context(), netfarm.Spec{
 		// The script ignores SIGTERM and starts a child process in a separate session.
-		Args: []string{"sh", "-c", "trap '' TERM; setsid sleep 1000 & exec sleep 1000"},
+		Args: []string{"sh", "-c", `trap '' TERM; setsid sleep 1000 & echo $! >"$0"; exec sleep 1000`, pidFile},
+		Ready: func(context.Context) error {
+			text, _ := os.ReadFile(pidFile)
+			if _, err := fmt.Sscan(string(text), &child); err != nil || !runsSleep(child) {
+				return errors.New("child process has not started")
+			}
+			return nil
+		},
 	})
 	if err != nil {
 		t.Fatal(err)
@@ -203,11 +212,35 @@ func TestCloseReleasesAllResources(t *testing.T) {
 	default:
 		t.Error("program is still running after Close")
 	}
+	checkKilled(t, child)
 	checkRemoved(t, farm)
 
 	_, err = farm.AddHost(t.Context(), "b", netfarm.NetworkLink{})
 	if err == nil || !strings.Contains(err.Error(), "farm is closed") {
 		t.Errorf("AddHost() after Close = %v; want an error reporting that the farm is closed", err)
+	}
+}
+
+// runsSleep reports whether the process is running "sleep 1000". It returns false for a zombie.
+func runsSleep(pid int) bool {
+	args, _ := os.ReadFile(fmt.Sprintf("/proc/%d/cmdline", pid))
+	return string(args) == "sleep\x001000\x00"
+}
+
+// checkKilled checks that a "sleep 1000" process exits within a minute.
+func checkKilled(t *testing.T, pid int) {
+	t.Helper()
+	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+	defer cancel()
+
+	err := process.Poll(ctx, func(context.Context) error {
+		if runsSleep(pid) {
+			return fmt.Errorf("process %d is still running; want it to be killed", pid)
+		}
+		return nil
+	})
+	if err != nil {
+		t.Error(err)
 	}
 }
 

@@ -23,13 +23,23 @@ func TestRunPrintsTableOrJSON(t *testing.T) {
 		t.Errorf("run() printed:\n%s\nwant a header and two rows", &stdout)
 	}
 
-	stdout.Reset()
-	if code := run(append(args, "-o", "json", "--kill", "peer@50%"), &stdout, &stderr); code != 0 {
-		t.Fatalf("run() with -o json = %d; want 0; stderr: %s", code, &stderr)
+	runJSON := func(flags ...string) (results [2]sim.Result) {
+		stdout.Reset()
+		if code := run(append(args, flags...), &stdout, &stderr); code != 0 {
+			t.Fatalf("run() with %q = %d; want 0; stderr: %s", flags, code, &stderr)
+		}
+
+		decoder := json.NewDecoder(&stdout)
+		for i := range results {
+			r := &results[i]
+			if err := decoder.Decode(r); err != nil || r.Hosts != 4 || r.Mean < 1 {
+				t.Errorf("JSON result %d = %+v, %v; want Hosts = 4 and Mean >= 1", i, r, err)
+			}
+		}
+		return results
 	}
-	var r sim.Result
-	if err := json.NewDecoder(&stdout).Decode(&r); err != nil || r.Hosts != 4 || r.Mean < 1 {
-		t.Errorf("decoded JSON result = %+v, %v; want Hosts = 4 and Mean >= 1", r, err)
+	if got := runJSON("-o", "json", "--kill", "peer@50%"); got == runJSON("-o", "json") {
+		t.Errorf("results with and without --kill = %+v; want them to differ", got)
 	}
 }
 

@@ -95,7 +95,7 @@ func TestSystemDocumentedQuorumRecovery(t *testing.T) {
 
 	must(pullOnce(ctx, survivor, hostedRepo, "old", old))
 	err = images.Push(ctx, next, survivor.Registry, hostedRepo, "new", images.Auth{})
-	if err == nil || !strings.Contains(err.Error(), "503") {
+	if err == nil || !strings.Contains(err.Error(), "503 Service Unavailable") {
 		t.Errorf("push without a quorum = %v; want status 503", err)
 	}
 

@@ -147,6 +147,25 @@ func TestPullTimeWithCachedBlob(t *testing.T) {
 	}
 }
 
+// Runs are deterministic, so a fault that leaves the result unchanged was never applied.
+func TestRunAppliesFaults(t *testing.T) {
+	run := func(faults ...sim.Fault) sim.Result {
+		return worstRun(t, 1, func(c *sim.Config) {
+			c.Size = 16 << 20
+			c.Faults = faults
+		})
+	}
+
+	healthy := run()
+	for _, kind := range []sim.Kind{sim.Kill, sim.Cut} {
+		for _, fault := range []sim.Fault{{Kind: kind}, {Kind: kind, At: 0.5}, {Kind: kind, At: 0.5, Owner: true}} {
+			if run(fault) == healthy {
+				t.Errorf("result with fault %+v = %+v; want it to differ from a run without faults", fault, healthy)
+			}
+		}
+	}
+}
+
 // If the blob's owner crashes or is partitioned halfway through the download, pulls take at most twice the theoretical
 // minimum time, and at most 5% of the blob is downloaded again (P3).
 func TestPullTimeAfterOwnerFailure(t *testing.T) {

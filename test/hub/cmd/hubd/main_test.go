@@ -10,6 +10,7 @@ import (
 	"io"
 	"net/http"
 	"os"
+	"slices"
 	"strings"
 	"testing"
 
@@ -71,6 +72,17 @@ func TestHubdServesUntilStopped(t *testing.T) {
 	cancel()
 	if got := <-code; got != 0 {
 		t.Errorf("exit code = %d; want 0", got)
+	}
+}
+
+func TestConfigureAppliesFlags(t *testing.T) {
+	dir := t.TempDir()
+	args := []string{"-user", "ann:secret", "-private", "a/b=ann", "-pull-limit", "7", "-dir", dir}
+
+	cfg, err := configure(args, io.Discard)
+	if err != nil || cfg.Users["ann"] != "secret" || !slices.Equal(cfg.Private["a/b"], []string{"ann"}) ||
+		cfg.PullLimit != 7 || cfg.Dir != dir {
+		t.Errorf("configure(%q) = %+v, %v; want the flag values", args, cfg, err)
 	}
 }
 
