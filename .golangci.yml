@@ -56,7 +56,7 @@ linters:
         - fmt.Fprintf
         - fmt.Fprintln
     funlen:
-      lines: 70
+      lines: 100 # includes blank lines, and one line for each field of a literal
       statements: -1
       ignore-comments: true
     gocritic:
