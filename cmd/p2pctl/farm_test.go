@@ -67,7 +67,8 @@ func until(ts *testscript.TestScript, neg bool, args []string) {
 			return
 		}
 		if time.Now().After(deadline) {
-			ts.Fatalf("%v: timed out waiting for output that matches %q; last output:\n%s", args[1:], args[0], output)
+			ts.Fatalf("timed out waiting for command %v to print a match for %q; last output:\n%s",
+				args[1:], args[0], output)
 		}
 	}
 }
@@ -81,7 +82,7 @@ func capture(ts *testscript.TestScript, neg bool, args []string) {
 
 	match := regexp.MustCompile("(?m)" + args[1]).FindStringSubmatch(ts.ReadFile("stdout"))
 	if len(match) != 2 {
-		ts.Fatalf("no match for %q in\n%s", args[1], ts.ReadFile("stdout"))
+		ts.Fatalf("pattern %q captured nothing in the previous command's output:\n%s", args[1], ts.ReadFile("stdout"))
 	}
 	ts.Setenv(args[0], match[1])
 }

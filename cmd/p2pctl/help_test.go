@@ -31,7 +31,8 @@ func TestCommandsHaveExamplesAndDocs(t *testing.T) {
 	man := t.TempDir()
 	script, err := os.ReadFile("testdata/farm/commands.txtar")
 	if code := run(t.Context(), []string{"man", man}, io.Discard, t.Output()); code != exitOK || err != nil {
-		t.Fatalf("p2pctl man exited with %d, ReadFile(commands.txtar) = %v; want 0, nil", code, err)
+		t.Fatalf("p2pctl man exited with code %d, and reading commands.txtar returned error %v; want both to succeed",
+			code, err)
 	}
 
 	for queue := []*cobra.Command{newRoot(io.Discard, io.Discard)}; len(queue) > 0; queue = queue[1:] {

@@ -3,7 +3,7 @@ package main
 import "testing"
 
 // Settings discovered from Kubernetes are added to the configuration without overwriting the operator's settings.
-func TestClusterInfoMergesIntoConfig(t *testing.T) {
+func TestKubernetesSettingsMergeIntoConfig(t *testing.T) {
 	cluster := clusterInfo{
 		zone:       "1",
 		servers:    []string{"10.0.0.1:5956"},
@@ -17,7 +17,7 @@ func TestClusterInfoMergesIntoConfig(t *testing.T) {
 			"zone: \"1\"\n",
 	} {
 		if got, err := cluster.addTo([]byte(file)); err != nil || string(got) != want {
-			t.Errorf("addTo(%q) = %q, %v; want %q", file, got, err, want)
+			t.Errorf("adding the Kubernetes settings to config %q returned %q, %v; want %q", file, got, err, want)
 		}
 	}
 }

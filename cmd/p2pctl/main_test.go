@@ -76,7 +76,8 @@ func TestCommandsTimeOutOnUnresponsiveNode(t *testing.T) {
 		var stderr strings.Builder
 		code := run(t.Context(), strings.Fields(command+" --timeout 50ms --socket "+socket), io.Discard, &stderr)
 		if code != exitFailed || !strings.Contains(stderr.String(), "timed out after 50ms") {
-			t.Errorf("p2pctl %s exited with %d and printed %q; want 1 and a timeout error", command, code, &stderr)
+			t.Errorf("p2pctl %s exited with code %d and printed %q; want code 1 and a timeout error",
+				command, code, &stderr)
 		}
 	}
 }
@@ -132,6 +133,7 @@ func exits(ts *testscript.TestScript, neg bool, args []string) {
 	}
 
 	if got != want {
-		ts.Fatalf("%v: exit code %d; want %d\n%s%s", args[1:], got, want, ts.ReadFile("stdout"), ts.ReadFile("stderr"))
+		ts.Fatalf("command %v exited with code %d; want %d\n%s%s",
+			args[1:], got, want, ts.ReadFile("stdout"), ts.ReadFile("stderr"))
 	}
 }

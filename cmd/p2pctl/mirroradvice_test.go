@@ -7,7 +7,7 @@ import (
 	"github.com/pullonce/pullonce/internal/engine/engineconfig"
 )
 
-func TestMirrorAdviceExplainsCredentials(t *testing.T) {
+func TestExistingMirrorAdviceMentionsCredentials(t *testing.T) {
 	got := existingMirrorsText("docker", []engineconfig.ExistingMirror{{Registry: "docker.io", URL: "https://corp"}})
 	for _, want := range []string{"password_file", "shared", "without credentials"} {
 		if !strings.Contains(got, want) {

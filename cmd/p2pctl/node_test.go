@@ -72,10 +72,10 @@ func startNode(ts *testscript.TestScript, neg bool, args []string) {
 //   - "cut" interrupts a backup.
 type fileNode struct {
 	dir                  string
-	adminserver.Images   // nil: the scripts in testdata/farm test these commands with real nodes
-	adminserver.Archives // nil: the scripts in testdata/farm cover import and export
-	adminserver.Layers   // nil: only p2pengine requests layers
-	adminserver.Prober   // nil: test/e2e covers p2pctl doctor
+	adminserver.Images   // left nil because the scripts in testdata/farm test the image commands on real nodes
+	adminserver.Archives // left nil because the scripts in testdata/farm test import and export on real nodes
+	adminserver.Layers   // left nil because p2pctl never requests layers
+	adminserver.Prober   // left nil because test/e2e tests p2pctl doctor
 }
 
 func (n fileNode) has(name string) bool {
@@ -102,7 +102,7 @@ func (n fileNode) mustRead(name string, v any) {
 	}
 }
 
-// change records a change, unless a marker file injects an error.
+// change writes a description of a change to the file "changes". It fails if the file "no-quorum" or "unknown" exists.
 func (n fileNode) change(format string, args ...any) error {
 	switch {
 	case n.has("no-quorum"):
@@ -216,7 +216,7 @@ func (n fileNode) RevokeNode(_ context.Context, id string) (missed int, err erro
 	return 1, n.change("revoke %s", id)
 }
 
-// DrainProgress reads the file progress.json.
+// DrainProgress returns the progress that is stored in progress.json.
 func (n fileNode) DrainProgress(context.Context, string) (d adminapi.Drain, err error) {
 	err = n.read("progress.json", &d)
 	return d, err

@@ -14,7 +14,7 @@ import (
 	"github.com/pullonce/pullonce/internal/farm/member"
 )
 
-func TestStatusWarningColour(t *testing.T) {
+func TestStatusWarningIsRedOnlyIfColourEnabled(t *testing.T) {
 	s := adminapi.FarmStatus{Warnings: []adminapi.Warning{{Kind: adminapi.WarnTrust, Text: "none", Degrades: true}}}
 	if got := (statusView{colour: true}).text(s); !strings.HasSuffix(got, "\n\x1b[31mwarning: none\x1b[0m\n") {
 		t.Errorf("status with colour = %q; want it to end with a red warning", got)
@@ -40,7 +40,7 @@ func TestUseColour(t *testing.T) {
 	t.Setenv("NO_COLOR", "")
 	t.Setenv("TERM", "xterm")
 	if !useColour(device) || useColour(file) || useColour(&bytes.Buffer{}) {
-		t.Errorf("useColour(device, file, buffer) = %v, %v, %v; want true, false, false",
+		t.Errorf("useColour() = %v for a terminal, %v for a file and %v for a buffer; want true only for the terminal",
 			useColour(device), useColour(file), useColour(&bytes.Buffer{}))
 	}
 
@@ -56,7 +56,7 @@ func TestUseColour(t *testing.T) {
 	}
 }
 
-func TestFirstSocketPicksFirstListener(t *testing.T) {
+func TestSocketDiscoveryPicksFirstListeningSocket(t *testing.T) {
 	t.Chdir(t.TempDir())
 	if got := firstSocket([]string{"a", "b"}); got != "" {
 		t.Errorf("firstSocket() with no sockets = %q; want an empty string", got)
@@ -136,7 +136,7 @@ func TestStatusFormatsUnresponsiveMembers(t *testing.T) {
 	}
 }
 
-func TestFirstSocketSkipsStaleSockets(t *testing.T) {
+func TestSocketDiscoverySkipsStaleSockets(t *testing.T) {
 	dir := t.TempDir()
 	stale, live := filepath.Join(dir, "stale.sock"), filepath.Join(dir, "live.sock")
 	for path, isStale := range map[string]bool{stale: true, live: false} {
@@ -159,7 +159,7 @@ func TestFirstSocketSkipsStaleSockets(t *testing.T) {
 	}
 }
 
-// All rows are padded to the widest cell, so one oversized value from a member must not inflate every row.
+// Column widths are limited, because otherwise a single oversized cell would add padding to every row.
 func TestTableLimitsColumnWidth(t *testing.T) {
 	mode := strings.Repeat("x", 1<<20)
 	rows := newTable("MODE", "HOST")

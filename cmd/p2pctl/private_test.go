@@ -9,7 +9,7 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-func TestPrivateWarningSuggestsRelevantFixes(t *testing.T) {
+func TestPrivateImageWarningSuggestsRelevantFixes(t *testing.T) {
 	imageAt := func(upstream string) oci.Image {
 		return oci.Image{Repository: oci.Repository{Upstream: upstream, Path: "team/app"}, Tag: "1"}
 	}
@@ -28,17 +28,17 @@ func TestPrivateWarningSuggestsRelevantFixes(t *testing.T) {
 
 		proxy, bearer := strings.Contains(got, "setup docker --proxy"), strings.Contains(got, "mirror_auth: bearer")
 		if proxy != c.proxy || bearer != c.bearer {
-			t.Errorf("privateWarnings(%+v) = %q; want proxy advice: %t, bearer advice: %t",
+			t.Errorf("warning for image %+v = %q; want proxy mode suggested = %t and bearer auth suggested = %t",
 				c.image, got, c.proxy, c.bearer)
 		}
 	}
 }
 
-func TestPrivateWarningOmittedInPod(t *testing.T) {
+func TestPrivateImageWarningIsOmittedInKubernetes(t *testing.T) {
 	t.Setenv("KUBERNETES_SERVICE_HOST", "10.0.0.1")
 	a := &app{stdout: io.Discard}
 
 	if got := a.privateWarnings(imageapi.Result{Images: []imageapi.Image{{Private: true}}}); got != "" {
-		t.Errorf("privateWarnings in a pod = %q; want none", got)
+		t.Errorf("warning about private images in a Kubernetes pod = %q; want no warning", got)
 	}
 }

@@ -32,8 +32,8 @@ func TestJoinWaitsForCatalogVoters(t *testing.T) {
 	})
 }
 
-// A member fails some time before the failure is detected, so the LAST SEEN column shows only a lower bound.
-func TestStatusLastSeenIsLowerBound(t *testing.T) {
+// The LAST SEEN column shows a lower bound, such as "over 3m20s ago", because it takes time to detect a failed member.
+func TestStatusShowsLastSeenAsLowerBound(t *testing.T) {
 	s := adminapi.FarmStatus{CollectedAt: time.Now()}
 	for detected, want := range map[time.Duration]string{0: "", 200 * time.Second: "over 3m20s ago"} {
 		members := []adminapi.MemberStatus{{LastSeen: s.CollectedAt.Add(-detected)}}

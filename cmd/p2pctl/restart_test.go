@@ -39,7 +39,7 @@ func mockDocker(t *testing.T, version, info string) engineconfig.Engine {
 	return e
 }
 
-func TestSetupRestartsDockerWithReloadBug(t *testing.T) {
+func TestSetupRestartsDockerIfReloadIsBroken(t *testing.T) {
 	const (
 		busy     = `"Containers": 1, "ContainersRunning": 1,`
 		idle     = `"Swarm": {"LocalNodeState": "inactive"},`
@@ -104,8 +104,8 @@ func TestSetupRestartsDockerWithReloadBug(t *testing.T) {
 	}
 }
 
-// The Docker client's context may point to an idle daemon while docker.service is running containers, so setup must
-// ignore the context when it decides whether a restart is safe.
+// When deciding whether Docker can be restarted safely, setup must ignore DOCKER_CONTEXT and DOCKER_HOST. They may
+// point to an idle daemon while the local daemon is running containers.
 func TestSetupRestartIgnoresDockerContext(t *testing.T) {
 	const containers = `"Containers": '$(test "$DOCKER_CONTEXT$DOCKER_HOST" = "unix://$PWD/docker.sock" && ` +
 		`echo 1 || echo 0)',`
@@ -120,12 +120,14 @@ func TestSetupRestartIgnoresDockerContext(t *testing.T) {
 
 		_, restart, err := e.PlanRestart(t.Context(), engineconfig.Mirror{Address: "127.0.0.1:5000"}, nil)
 		if err != nil || !restart.NeedsConsent {
-			t.Errorf("PlanRestart with socket %s = %+v, %v; want NeedsConsent", e.Socket, restart, err)
+			t.Errorf("PlanRestart() with socket %s = %+v, %v; want a restart that needs the user's consent",
+				e.Socket, restart, err)
 		}
 
 		_, restart, err = e.PlanUndoRestart(t.Context(), []engineconfig.Change{{Path: "daemon.json"}})
 		if err != nil || !restart.NeedsConsent {
-			t.Errorf("PlanUndoRestart with socket %s = %+v, %v; want NeedsConsent", e.Socket, restart, err)
+			t.Errorf("PlanUndoRestart() with socket %s = %+v, %v; want a restart that needs the user's consent",
+				e.Socket, restart, err)
 		}
 	}
 }

@@ -29,7 +29,7 @@ func hostsDirWithDefault(t *testing.T, settings string) string {
 	return filepath.Dir(filepath.Dir(writeTempFile(t, "_default/hosts.toml", settings)))
 }
 
-func TestSetupWithHostsDirPointsToGuide(t *testing.T) {
+func TestSetupLinksToGuideIfAnotherMirrorExists(t *testing.T) {
 	spegel := httptest.NewServer(http.NotFoundHandler())
 	defer spegel.Close()
 	args := []string{
@@ -42,6 +42,7 @@ func TestSetupWithHostsDirPointsToGuide(t *testing.T) {
 
 	got, want := stderr.String(), "kubernetes.md#keep-an-existing-mirror"
 	if code != 0 || strings.Count(got, "\n") != 1 || !strings.Contains(got, want) {
-		t.Errorf("setup exited with %d and printed %q; want 0 and one line with %q", code, got, want)
+		t.Errorf("setup exited with code %d and printed %q; want code 0 and a single line that contains %q",
+			code, got, want)
 	}
 }

@@ -16,7 +16,7 @@ import (
 )
 
 // p2pd must accept every configuration snippet that setup prints.
-func TestSystemSetupSnippetsAreValid(t *testing.T) {
+func TestSystemSetupPrintsValidConfigSnippets(t *testing.T) {
 	programs := t.TempDir()
 	if _, err := procfarm.Build(t.Context(), programs); err != nil {
 		t.Fatal(err)
@@ -55,7 +55,7 @@ func testUpstreamSnippets(t *testing.T) {
 		"http": fmt.Sprintf("[host.%q]\n", plain.URL),
 		"path": fmt.Sprintf("[host.%q]\noverride_path = true\n", plain.URL+"/v2/proxy"),
 		"ca":   fmt.Sprintf("[host.%q]\nca = %q\n", secure.URL, writeTempFile(t, "ca.crt", string(ca))),
-		// An IPv4-mapped address also works on machines without IPv6.
+		// Use an IPv4-mapped address so that the test also runs on machines without IPv6.
 		"ipv6": fmt.Sprintf("[host.%q]\n", strings.Replace(plain.URL, "127.0.0.1", "[::ffff:127.0.0.1]", 1)),
 	} {
 		e := engineconfig.HostsDir(hostsDirWithDefault(t, settings), "")
@@ -64,7 +64,7 @@ func testUpstreamSnippets(t *testing.T) {
 			advice := existingMirrorsText(e.Name, e.ExistingMirrors(t.Context(), m, nil, false))
 			snippets := regexp.MustCompile(`(?m)^upstreams:\n( .*\n)+`).FindAllString(advice, -1)
 			if len(snippets) != 2 {
-				t.Fatalf("advice = %q; want 2 snippets", advice)
+				t.Fatalf("advice = %q; want it to contain 2 configuration snippets", advice)
 			}
 
 			for _, snippet := range snippets {
@@ -75,13 +75,14 @@ func testUpstreamSnippets(t *testing.T) {
 		t.Run("unreachable upstream/"+name, func(t *testing.T) {
 			unreachable, err := e.CheckUpstreams(t.Context(), m, false)
 			if err != nil || len(unreachable) != len(m.Upstreams) {
-				t.Fatalf("CheckUpstreams = %v, %v; want all of %v", unreachable, err, m.Upstreams)
+				t.Fatalf("CheckUpstreams() = %v, %v; want all of %v to be reported as unreachable",
+					unreachable, err, m.Upstreams)
 			}
 
 			for _, u := range unreachable {
 				entry := regexp.MustCompile(`".*}`).FindString(u.Fix)
 				if entry == "" {
-					t.Fatalf("advice = %q; want an upstream entry", u.Fix)
+					t.Fatalf("advice = %q; want it to contain an entry for the upstreams setting", u.Fix)
 				}
 				checkConfigLoads(t, "upstreams:\n  "+entry+"\n")
 			}
@@ -101,7 +102,7 @@ func testContainersSnippet(t *testing.T) {
 func testSharedSnippets(t *testing.T) {
 	snippets := regexp.MustCompile(`shared: (\w+|\[.*])`).FindAllString(existingMirrorAdvice, -1)
 	if len(snippets) == 0 {
-		t.Fatalf("advice = %q; want a shared setting", existingMirrorAdvice)
+		t.Fatalf(`advice = %q; want it to contain an example of the "shared" setting`, existingMirrorAdvice)
 	}
 
 	const format = "upstreams: {docker.io: {url: 'https://mirror.test', username: robot, password_file: %q, %s}}"

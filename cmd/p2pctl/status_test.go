@@ -16,7 +16,7 @@ import (
 	"github.com/pullonce/pullonce/internal/pulls"
 )
 
-func TestMemberRatesResetAfterRestart(t *testing.T) {
+func TestStatusOmitsTransferRatesAfterMemberRestart(t *testing.T) {
 	sample := func(boot string, second, sent int64) adminapi.MemberStatus {
 		return adminapi.MemberStatus{
 			LastSeen: time.Unix(second, 0),
@@ -26,12 +26,12 @@ func TestMemberRatesResetAfterRestart(t *testing.T) {
 
 	for boot, want := range map[string]string{"same": "0.0 MiB/s,2.4 MiB/s,0.0 MiB/s", "restarted": ",,"} {
 		if got := strings.Join(memberRates(sample("same", 1, 1e6), sample(boot, 3, 6e6)), ","); got != want {
-			t.Errorf("memberRates() with boot ID %q = %s; want %s", boot, got, want)
+			t.Errorf("transfer rates of a member with boot ID %q = %s; want %s", boot, got, want)
 		}
 	}
 }
 
-func TestMonitoringScriptCoversDocCommands(t *testing.T) {
+func TestCommandsInMonitoringGuideAreTested(t *testing.T) {
 	document, _ := os.ReadFile("../../docs/monitoring.md")
 	script, _ := os.ReadFile("testdata/farm/monitoring.txtar")
 	commands := regexp.MustCompile(`(?m)^p2pctl .*`).FindAllString(string(document), -1)
@@ -52,7 +52,7 @@ func (fileNode) Pins(context.Context, bool) ([]imageapi.Pin, int) { return nil, 
 
 func (fileNode) Pulls(context.Context, string, pulls.Query) ([]pulls.Pull, error) { return nil, nil }
 
-func TestStatusTruncatesLargeFarm(t *testing.T) {
+func TestStatusTruncatesOutputForLargeFarm(t *testing.T) {
 	s := adminapi.FarmStatus{Totals: adminapi.Totals{Members: 1000}}
 	for i := range 1000 {
 		id := fmt.Sprintf("host-%03d", i)

@@ -18,7 +18,7 @@ import (
 
 const web, webStable = "team/web", "team/web:stable"
 
-// A deployment runs p2pctl warm --pin against a farm in virtual time. Initially, every host resolves the tag to v1.
+// A deployment is a fixture for testing p2pctl warm --pin. Initially, every host resolves team/web:stable to image v1.
 type deployment struct {
 	*testfarm.Farm
 	t  *testing.T
@@ -89,7 +89,7 @@ func (d *deployment) checkNoPinsOrHistory() {
 }
 
 // A deployment that times out or is interrupted neither creates a pin nor modifies an existing pin.
-func TestWarmAbortLeavesPinsUnchanged(t *testing.T) {
+func TestWarmLeavesPinsUnchangedWhenAborted(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		d := newDeployment(t)
 		v2 := d.publish(2, v1.Platform{})
@@ -97,7 +97,7 @@ func TestWarmAbortLeavesPinsUnchanged(t *testing.T) {
 
 		out, err := d.warm(t.Context(), 20*time.Second)
 		if err == nil || strings.Contains(out, "pinned") {
-			t.Errorf("warm() = %v with output %q; want an error and no mention of a pin", err, out)
+			t.Errorf("p2pctl warm returned %v and printed %q; want an error and no mention of a pin", err, out)
 		}
 		for _, n := range d.Nodes {
 			if strings.Contains(out, n.ID()) || !strings.Contains(out, n.Name()) {
@@ -109,7 +109,7 @@ func TestWarmAbortLeavesPinsUnchanged(t *testing.T) {
 		interrupted, interrupt := context.WithCancel(t.Context())
 		time.AfterFunc(5*time.Second, interrupt)
 		if _, err := d.warm(interrupted, time.Hour); err == nil {
-			t.Error("warm = nil after Ctrl-C; want an error")
+			t.Error("p2pctl warm succeeded despite being interrupted; want an error")
 		}
 		d.checkNoPinsOrHistory()
 
@@ -141,7 +141,7 @@ func TestWarmKeepsOldDigestUntilHostsReady(t *testing.T) {
 			done <- err
 		}()
 
-		time.Sleep(80 * time.Second) // long enough for the temporary pin to expire unless warm renews it
+		time.Sleep(80 * time.Second) // p2pctl warm must renew its temporary pin on the old image during this time
 		d.checkTagResolvesTo(d.v1)
 
 		_ = d.Hub.ClearFault(fault)
@@ -166,7 +166,7 @@ func TestWarmFailsFastOnUnusableImage(t *testing.T) {
 			began := time.Now()
 			out, err := d.warm(t.Context(), time.Hour)
 			if fmt.Sprint(err) != cause || strings.Contains(out, "node-") || time.Since(began) > time.Minute {
-				t.Errorf("warm() took %v and returned %v with output %q; want %q within 1m and no per-host warnings",
+				t.Errorf("p2pctl warm took %v, returned %v and printed %q; want error %q within 1m and no host names",
 					time.Since(began), err, out, cause)
 			}
 			d.checkNoPinsOrHistory()
@@ -188,13 +188,14 @@ func TestWarmFailsFastOnUnusableImage(t *testing.T) {
 		_ = d.Hub.ClearFault(fault)
 		time.Sleep(20 * time.Second) // wait for the nodes' cached not-found results to expire
 		if out, err := d.warm(t.Context(), time.Hour); err != nil {
-			t.Errorf("warm() after restoring the layer = %v; want nil\n%s", err, out)
+			t.Errorf("p2pctl warm failed after the missing layer was restored: %v\n%s", err, out)
 		}
 	})
 }
 
-// If two deployments of the same tag overlap and one fails, the tag stays at its old digest for the other deployment.
-func TestWarmFailureKeepsSharedTemporaryPin(t *testing.T) {
+// If two deployments of the same tag overlap and one fails, the tag must keep resolving to the old image while the
+// other deployment is still running.
+func TestWarmFailureDoesNotAffectOtherDeployment(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		d := newDeployment(t)
 		v2 := d.publish(2, v1.Platform{})
@@ -205,20 +206,20 @@ func TestWarmFailureKeepsSharedTemporaryPin(t *testing.T) {
 		time.Sleep(2 * time.Second)
 
 		if _, err := d.warm(t.Context(), 5*time.Second); err == nil {
-			t.Error("second warm() succeeded while layer downloads fail; want an error")
+			t.Error("second deployment succeeded although layer downloads are failing; want an error")
 		}
 		time.Sleep(20 * time.Second)
 		d.checkTagResolvesTo(d.v1)
 
 		_ = d.Hub.ClearFault(fault)
 		if err := <-done; err != nil {
-			t.Errorf("first warm() = %v; want nil even though the second timed out", err)
+			t.Errorf("first deployment failed: %v; want it to succeed even though the second deployment timed out", err)
 		}
 	})
 }
 
 // After a failed deployment, the tag resolves to its cached digest until the tag TTL expires.
-func TestWarmFailureKeepsCachedTag(t *testing.T) {
+func TestWarmFailureLeavesTagOnOldImage(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		d := newDeployment(t)
 		broken := d.publish(2, v1.Platform{})
@@ -226,15 +227,15 @@ func TestWarmFailureKeepsCachedTag(t *testing.T) {
 		d.checkTagResolvesTo(d.v1)
 
 		if _, err := d.warm(t.Context(), time.Minute); !strings.Contains(fmt.Sprint(err), "the image is incomplete") {
-			t.Errorf("warm() = %v; want an error for the missing layer", err)
+			t.Errorf("p2pctl warm returned %v; want an error reporting that the image is incomplete", err)
 		}
 		d.checkTagResolvesTo(d.v1)
 	})
 }
 
-// A keep rule preloads the new image before the deployment starts. The rollback target must still be the image that
-// the hosts last pulled.
-func TestKeptTagRollsBackToPulledImage(t *testing.T) {
+// A rollback must return to the image that the hosts last pulled. This also applies if a keep rule, which preloads each
+// new version of a tag, fetched the new image before the deployment started.
+func TestKeepRuleDoesNotChangeRollbackTarget(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		d := newDeployment(t)
 		if _, err := d.command(imageapi.SetKeep, imageapi.Request{}); err != nil {
@@ -254,8 +255,8 @@ func TestKeptTagRollsBackToPulledImage(t *testing.T) {
 	})
 }
 
-// A keep rule stays at the old image if the tag moves to an image that no host can run.
-func TestKeptTagIgnoresUnsupportedPlatform(t *testing.T) {
+// A keep rule preloads each new version of a tag, but it must skip an image built for a platform that no host can run.
+func TestKeepRuleSkipsImageForUnsupportedPlatform(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		d := newDeployment(t)
 		if _, err := d.command(imageapi.SetKeep, imageapi.Request{}); err != nil {

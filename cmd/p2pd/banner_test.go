@@ -8,7 +8,7 @@ import (
 	"github.com/pullonce/pullonce/node"
 )
 
-func TestBannerShowsRegistryUsage(t *testing.T) {
+func TestBannerExplainsHowToUseRegistry(t *testing.T) {
 	cfg := node.Default("./.p2pd")
 	text := bannerText("vm-1", "127.0.0.1:5000", cfg)
 	for _, want := range []string{
@@ -32,7 +32,7 @@ func TestBannerShowsRegistryUsage(t *testing.T) {
 	}
 }
 
-func TestClientAddressReplacesWildcard(t *testing.T) {
+func TestClientAddressReplacesWildcardWithLoopback(t *testing.T) {
 	for address, want := range map[string]string{
 		"0.0.0.0:5000":   "127.0.0.1:5000",
 		"[::]:5001":      "127.0.0.1:5001",

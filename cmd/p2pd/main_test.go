@@ -70,7 +70,8 @@ func exits(ts *testscript.TestScript, neg bool, args []string) {
 	}
 
 	if got != want {
-		ts.Fatalf("%v: exit code %d; want %d\n%s%s", args[1:], got, want, ts.ReadFile("stdout"), ts.ReadFile("stderr"))
+		ts.Fatalf("command %v exited with code %d; want %d\n%s%s",
+			args[1:], got, want, ts.ReadFile("stdout"), ts.ReadFile("stderr"))
 	}
 }
 

@@ -7,8 +7,8 @@ import (
 	"time"
 )
 
-// A socket can report a different address from the configured one, as happens with [::] on a host without IPv6. This
-// test simulates the mismatch by configuring localhost for a socket that reports 127.0.0.1.
+// A socket inherited from systemd must be reused even if it reports a different address from the configured address, as
+// [::] does on a host without IPv6. This test configures localhost for a socket that reports 127.0.0.1.
 func TestListenReusesInheritedSocket(t *testing.T) {
 	m := &serviceManager{socket: "systemd", timer: time.NewTimer(time.Hour)}
 	inherited, err := m.newListener(t.Context(), "tcp4", "127.0.0.1:0")

@@ -23,13 +23,14 @@ func TestPortConflictDetection(t *testing.T) {
 	} {
 		for _, sockets := range cases {
 			if got := sockets.conflicts(cfg); len(got) != 1 || !strings.Contains(got[0].Text, want) {
-				t.Errorf("conflicts() with sockets %v = %v; want one conflict that contains %q", sockets, got, want)
+				t.Errorf("port conflicts with sockets %v = %v; want one conflict whose message contains %q",
+					sockets, got, want)
 			}
 		}
 	}
 
 	harmless := foreignSockets{listening: at("10.0.0.5:5000"), udp: at("[::]:5000")}
 	if got := harmless.conflicts(cfg); got != nil {
-		t.Errorf("conflicts() with sockets %v = %v; want none", harmless, got)
+		t.Errorf("port conflicts with sockets %v = %v; want none", harmless, got)
 	}
 }

@@ -12,8 +12,8 @@ import (
 	"github.com/fsnotify/fsnotify"
 )
 
-// Continuous events for other files in the same directory must not postpone a reload indefinitely.
-func TestReloaderHandlesBusyDirectory(t *testing.T) {
+// A changed file must be reloaded promptly, even if other files in its directory are changing continuously.
+func TestReloaderIsNotStarvedByUnrelatedFileEvents(t *testing.T) {
 	secret := filepath.Join(t.TempDir(), "secret")
 	writeFile(t, secret, "first")
 
@@ -91,8 +91,8 @@ func TestReloaderWaitsForDebounceDelay(t *testing.T) {
 	})
 }
 
-// With a credential helper, docker login stores the new password in the helper and rewrites config.json with identical
-// content. The new modification time alone must therefore trigger a reload.
+// A new modification time must trigger a reload even if the content is unchanged. When a credential helper stores the
+// password, docker login rewrites config.json with identical content.
 func TestReloaderDetectsModTimeChange(t *testing.T) {
 	config := filepath.Join(t.TempDir(), "config.json")
 	writeFile(t, config, `{"auths":{"registry.test":{}},"credsStore":"pass"}`)
@@ -119,7 +119,7 @@ func TestReloaderDetectsModTimeChange(t *testing.T) {
 		<-done
 
 		if reloads != 1 {
-			t.Errorf("reloads = %d; want 1", reloads)
+			t.Errorf("got %d reloads after changing the file's modification time; want 1", reloads)
 		}
 	})
 }

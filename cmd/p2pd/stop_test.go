@@ -51,7 +51,8 @@ func startProcess(t *testing.T, config, registry string) *process {
 
 	started := make(chan error)
 	go func() {
-		// Pdeathsig fires when the parent thread exits. Lock the thread so that other tests cannot terminate it.
+		// The kernel signals the child (Pdeathsig) when the thread that started it exits. Lock this thread so that
+		// other tests cannot terminate it.
 		runtime.LockOSThread()
 		defer runtime.UnlockOSThread()
 		started <- p.cmd.Start()

@@ -11,8 +11,8 @@ import (
 	"github.com/pullonce/pullonce/internal/rollout/p2pengineapi"
 )
 
-// FuzzOrders checks that the engine pulls only the digests that the node's orders allow, and creates only valid image
-// names. The names become paths in the engine's API, and p2pengine runs as root while the node is unprivileged.
+// FuzzOrders sends arbitrary instructions from the unprivileged node to p2pengine, which runs as root. It checks that
+// only the requested images are pulled. Image names must also be valid, because they become paths in the engine's API.
 func FuzzOrders(f *testing.F) {
 	old, next := webImage("1"), webImage("2")
 	for _, order := range []string{
@@ -42,7 +42,7 @@ func FuzzOrders(f *testing.F) {
 			for name, image := range h.images {
 				parsed, err := oci.ParseImage(name)
 				if err != nil || parsed.Repository != image.Repository || image.Digest.IsZero() {
-					t.Errorf("engine stores %v as %q (parse error: %v); want a digest and a name in its repository",
+					t.Errorf("image %v is named %q (parse error: %v); want a digest and a name in the same repository",
 						image, name, err)
 				}
 				mayPull := func(o p2pengineapi.Order) bool { return o.Pull && o.Image == image }

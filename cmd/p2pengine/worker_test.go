@@ -74,7 +74,7 @@ func (h *host) locked(f func()) {
 	f()
 }
 
-// setOrders replaces the node's orders and waits until the worker blocks again. It does not advance virtual time.
+// setOrders gives the worker new instructions and waits until it has processed them. It does not advance virtual time.
 func (h *host) setOrders(orders ...p2pengineapi.Order) {
 	synctest.Wait()
 	for i := range orders {
@@ -164,13 +164,13 @@ func TestWorkerMovesTagDuringUnrelatedPull(t *testing.T) {
 			p2pengineapi.Order{Image: old, Tags: []string{"stable"}})
 
 		if h.images[stable] != old || h.report.Version != h.orders.Version || h.pulling != 1 {
-			t.Errorf("tag = %v, report = %+v, active pulls = %d; want %v, an up-to-date report and 1 pull",
+			t.Errorf("tag points to %v, report is %+v, %d pulls are active; want %v, a current report and 1 pull",
 				h.images[stable], h.report, h.pulling, old)
 		}
 	})
 }
 
-func TestWorkerPullsAllowedImagesSerially(t *testing.T) {
+func TestWorkerPullsRequestedImagesOneAtATime(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		waiting := webImage("0")
 		first := webImage("1")
@@ -198,12 +198,13 @@ func TestWorkerCancelsUnneededPull(t *testing.T) {
 		h.setOrders(p2pengineapi.Order{Image: webImage("1"), Pull: true})
 		h.setOrders()
 		if h.pulls != 1 || h.pulling != 0 {
-			t.Errorf("after clearing the orders: %d pulls started, %d active; want 1 and 0", h.pulls, h.pulling)
+			t.Errorf("worker started %d pulls and %d are still running; want 1 pull that was then cancelled",
+				h.pulls, h.pulling)
 		}
 	})
 }
 
-// The worker redacts the secret access grant from the reported error and retries the pull with backoff.
+// When a pull fails, the worker reports the error with its credentials redacted, and retries with backoff.
 func TestWorkerReportsAndRetriesFailedPull(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		h := startHost(t)
@@ -223,12 +224,13 @@ func TestWorkerReportsAndRetriesFailedPull(t *testing.T) {
 		h.locked(func() { h.pullErr = nil })
 		advance(2 * maxBackoff)
 		if got := h.report.Images[i]; h.pulling != 1 || got.Error != "" {
-			t.Errorf("after the engine recovered: active pulls = %d, report = %+v; want 1 and no error", h.pulling, got)
+			t.Errorf("after the engine recovered, %d pulls are active and the report is %+v; want 1 pull and no error",
+				h.pulling, got)
 		}
 	})
 }
 
-func TestWorkerLeavesTagsWhileNodeIsDown(t *testing.T) {
+func TestWorkerDoesNotChangeTagsWhileNodeIsDown(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		pinned, manual := webImage("1"), webImage("2")
 		h := startHost(t, pinned)
@@ -261,7 +263,7 @@ func TestWorkerPollsRarelyWhenIdle(t *testing.T) {
 	})
 }
 
-func TestFarmNameNormalizesEngineNames(t *testing.T) {
+func TestImageNamesFromEngineAreNormalized(t *testing.T) {
 	s := setup{registry: netip.MustParseAddrPort("127.0.0.1:5000")}
 	d := webImage("1").Digest
 	for name, want := range map[string]string{
@@ -275,13 +277,13 @@ func TestFarmNameNormalizesEngineNames(t *testing.T) {
 		"":                                         "/",
 	} {
 		if got := s.farmName(name).String(); got != want {
-			t.Errorf("farmName(%q) = %q; want %q", name, got, want)
+			t.Errorf("normalized form of image name %q = %q; want %q", name, got, want)
 		}
 	}
 }
 
-// Docker pulls from "localhost" only if the node listens on that address.
-func TestDockerNamesMatchListenAddress(t *testing.T) {
+// Image names for Docker use "localhost" if the node listens on 127.0.0.1, and the node's IP address otherwise.
+func TestDockerImageNamesUseListenAddress(t *testing.T) {
 	repo := oci.Repository{Upstream: "ghcr.io", Path: "web"}
 	for listen, want := range map[string]string{
 		"127.0.0.1:5000": "localhost:5000",

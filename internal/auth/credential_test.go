@@ -78,7 +78,7 @@ func TestCredentialIsRedacted(t *testing.T) {
 	}
 }
 
-func TestCallerOfDefaultsToLocalCaller(t *testing.T) {
+func TestCallerDefaultsToAnonymousLocalClient(t *testing.T) {
 	if c := auth.CallerOf(t.Context()); c != (auth.Caller{Local: true}) {
 		t.Errorf("CallerOf(empty context) = %+v; want an anonymous local caller", c)
 	}
@@ -89,7 +89,7 @@ func TestCallerOfDefaultsToLocalCaller(t *testing.T) {
 	}
 }
 
-func TestKeyOfDependsOnCredentialAndSecret(t *testing.T) {
+func TestCacheKeyDependsOnCredentialAndSecret(t *testing.T) {
 	secret, other := auth.NewSecret(), auth.NewSecret()
 	long := auth.Credential("Bearer " + strings.Repeat("a", 1000))
 	if secret.KeyOf(long) != secret.KeyOf("Bearer "+auth.Credential(strings.Repeat("a", 1000))) {

@@ -14,7 +14,7 @@ import (
 
 var app = oci.Repository{Upstream: "docker.io", Path: "library/app"}
 
-func TestPermissionsBecomeStaleThenExpire(t *testing.T) {
+func TestPermissionCacheEntriesBecomeStaleThenExpire(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		p := auth.NewPermissions(10)
 		k := auth.NewSecret().KeyOf("Bearer a")
@@ -39,12 +39,12 @@ func TestPermissionsBecomeStaleThenExpire(t *testing.T) {
 		}
 
 		if p.Len() != 0 {
-			t.Errorf("Len() = %d; want 0", p.Len())
+			t.Errorf("cache has %d entries after the permission expired; want 0", p.Len())
 		}
 	})
 }
 
-func TestPermissionsDenyReplacesGrant(t *testing.T) {
+func TestPermissionCacheReplacesGrantWithDenial(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		p := auth.NewPermissions(10)
 		k := auth.NewSecret().KeyOf("Bearer a")
@@ -53,7 +53,8 @@ func TestPermissionsDenyReplacesGrant(t *testing.T) {
 		p.Deny(k, app, auth.Denied, time.Minute)
 		permission, fresh, known := p.Get(k, app)
 		if !errors.Is(permission.Err(), oci.ErrDenied) || !fresh || !known {
-			t.Errorf("Get() after Deny = %v, %v, %v; want Denied, true, true", permission, fresh, known)
+			t.Errorf("Get() after Deny = %v (fresh: %v, known: %v); want a fresh Denied entry",
+				permission, fresh, known)
 		}
 
 		time.Sleep(time.Minute)
@@ -69,12 +70,12 @@ func TestPermissionsDenyReplacesGrant(t *testing.T) {
 
 		p.Forget(k, app)
 		if permission, _, known := p.Get(k, app); known || !errors.Is(permission.Err(), oci.ErrUnavailable) {
-			t.Errorf("Get() after Forget = %v, known %v; want no entry", permission, known)
+			t.Errorf("Get() after Forget = %v (known: %v); want no entry", permission, known)
 		}
 	})
 }
 
-func TestPermissionsKeyedByCredentialAndRepo(t *testing.T) {
+func TestPermissionCacheIsKeyedByCredentialAndRepository(t *testing.T) {
 	secret := auth.NewSecret()
 	p := auth.NewPermissions(10)
 	p.Grant(secret.KeyOf("Bearer a"), app, time.Minute, 0)
@@ -92,7 +93,7 @@ func TestPermissionsKeyedByCredentialAndRepo(t *testing.T) {
 	}
 }
 
-func TestPermissionsDenialsDoNotEvictGrants(t *testing.T) {
+func TestPermissionCacheKeepsGrantsDespiteManyDenials(t *testing.T) {
 	secret := auth.NewSecret()
 	p := auth.NewPermissions(100)
 	good := secret.KeyOf("Bearer good")
@@ -103,14 +104,15 @@ func TestPermissionsDenialsDoNotEvictGrants(t *testing.T) {
 	}
 
 	if permission, fresh, _ := p.Get(good, app); permission != auth.Granted || !fresh {
-		t.Errorf("Get() after 100,000 denials = %v, fresh %v; want Granted, true", permission, fresh)
+		t.Errorf("Get() after 100,000 denials for other credentials = %v (fresh: %v); want a fresh Granted entry",
+			permission, fresh)
 	}
 	if p.Len() > 101 {
-		t.Errorf("Len() = %d; want at most 101", p.Len())
+		t.Errorf("cache has %d entries; want at most 101 (1 grant and 100 denials)", p.Len())
 	}
 }
 
-func TestPermissionsKeepRecentlyUsedEntry(t *testing.T) {
+func TestPermissionCacheKeepsRecentlyUsedEntry(t *testing.T) {
 	secret := auth.NewSecret()
 	p := auth.NewPermissions(100)
 	used := secret.KeyOf("Bearer used")
@@ -119,7 +121,7 @@ func TestPermissionsKeepRecentlyUsedEntry(t *testing.T) {
 	for i := range 10_000 {
 		p.Grant(secret.KeyOf(auth.Credential(fmt.Sprintf("Bearer %d", i))), app, time.Hour, 0)
 		if _, _, known := p.Get(used, app); !known {
-			t.Fatalf("grant %d evicted the recently used entry; want it to stay cached", i)
+			t.Fatalf("adding entry %d evicted the most recently used entry; want it to stay cached", i)
 		}
 	}
 
@@ -128,7 +130,7 @@ func TestPermissionsKeepRecentlyUsedEntry(t *testing.T) {
 	}
 }
 
-func TestPermissionsParallelAccess(t *testing.T) {
+func TestPermissionCacheIsSafeForConcurrentUse(t *testing.T) {
 	secret := auth.NewSecret()
 	p := auth.NewPermissions(16)
 

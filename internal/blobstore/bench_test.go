@@ -152,7 +152,7 @@ func serve(b *testing.B, handler http.HandlerFunc, size int64) {
 		n, err := io.Copy(io.Discard, resp.Body)
 		_ = resp.Body.Close()
 		if err != nil || n != size {
-			b.Fatalf("reading response = %d bytes, %v; want the whole blob", n, err)
+			b.Fatalf("read %d bytes of the response (error: %v); want the whole blob", n, err)
 		}
 	}
 }

@@ -121,8 +121,8 @@ func TestCorruptBlobKeepsIntactPieces(t *testing.T) {
 	}
 }
 
-// Reading a corrupt blob fails before the last piece is sent, even if the piece list was lost with the index (P2).
-func TestCorruptBlobFailsBeforeLastPiece(t *testing.T) {
+// Reading a corrupt blob fails before the last piece is sent, even if the index with its piece hashes was deleted (P2).
+func TestCorruptBlobIsDetectedBeforeLastPieceIsSent(t *testing.T) {
 	data := blobstoretest.Data(2, 3*blobstoretest.PieceSize)
 	d := blobstoretest.Digest(data)
 	for _, indexLost := range []bool{false, true} {
@@ -140,7 +140,7 @@ func TestCorruptBlobFailsBeforeLastPiece(t *testing.T) {
 			t.Fatal(err)
 		}
 		if got := b.List() == nil; got != indexLost {
-			t.Errorf("List() == nil is %v; want %v", got, indexLost)
+			t.Errorf("piece list missing = %v; want %v", got, indexLost)
 		}
 
 		got, err := blobstoretest.Read(t, s, d)
@@ -181,12 +181,12 @@ func TestReadRebuildsLostPieceList(t *testing.T) {
 	}
 	l, err := b.EnsureList(t.Context())
 	if err != nil || l.Known() != l.Count() || l.Header().Issuer != "n1" || !b.Checked() {
-		t.Errorf("EnsureList = %v, %v, Checked = %v; want a verified blob with a complete list issued by n1",
+		t.Errorf("EnsureList() = %v, %v (blob verified: %v); want a verified blob and a complete list from node n1",
 			l, err, b.Checked())
 	}
 }
 
-func TestOnCorruptCalledOnceForManyReaders(t *testing.T) {
+func TestCorruptionIsReportedOnceForConcurrentReaders(t *testing.T) {
 	data := blobstoretest.Data(4, 30*blobstoretest.PieceSize)
 	d := blobstoretest.Digest(data)
 	var reported corruptionLog
@@ -279,7 +279,7 @@ func TestWriteRangeVerifiesOnlyRequestedPieces(t *testing.T) {
 
 	err = r.Ready(t.Context(), 0)
 	if _, ok := errors.AsType[*oci.MismatchError](err); !ok {
-		t.Errorf("Ready(0) with a corrupt first piece = %v; want a MismatchError", err)
+		t.Errorf("waiting for the corrupt first piece returned %v; want a MismatchError", err)
 	}
 }
 
@@ -305,7 +305,7 @@ func TestTruncatedBlobIsNotServed(t *testing.T) {
 }
 
 // The OnCorrupt callback can call the store's methods without deadlocking.
-func TestOnCorruptCanRepairBlob(t *testing.T) {
+func TestCorruptionCallbackCanRepairBlob(t *testing.T) {
 	data := blobstoretest.Data(7, 10*blobstoretest.PieceSize)
 	d := blobstoretest.Digest(data)
 	old := runtime.GOMAXPROCS(1) // make the store verify one piece at a time
@@ -342,7 +342,7 @@ func TestOnCorruptCanRepairBlob(t *testing.T) {
 }
 
 // If the stored media type is corrupt, Manifest derives the media type from the manifest's content (P18).
-func TestManifestRecoversCorruptMediaType(t *testing.T) {
+func TestManifestRecoversFromCorruptMediaType(t *testing.T) {
 	s := openStore(t, nil)
 	raw := []byte(`{"schemaVersion":2,"mediaType":"` + oci.MediaTypeOCIManifest + `","config":{}}`)
 	d := blobstoretest.Digest(raw)

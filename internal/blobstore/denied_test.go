@@ -15,7 +15,7 @@ import (
 
 // A permission error makes a blob appear missing. The file may be the only copy, so the blob must reappear once it is
 // readable again. Other errors do not hide the blob (P5, P18).
-func TestAccessDeniedHidesBlobTemporarily(t *testing.T) {
+func TestPermissionErrorHidesBlobTemporarily(t *testing.T) {
 	for cause, wantMissing := range map[syscall.Errno]bool{
 		syscall.EACCES: true,
 		syscall.EPERM:  true,
@@ -33,12 +33,14 @@ func TestAccessDeniedHidesBlobTemporarily(t *testing.T) {
 			}
 
 			if _, err := s.Open(d); errors.Is(err, oci.ErrNotFound) != wantMissing {
-				t.Errorf("%v: Open = %v; want ErrNotFound: %t", cause, err, wantMissing)
+				t.Errorf("with injected error %v, Open() = %v; want blob reported as not found = %t",
+					cause, err, wantMissing)
 			}
 
 			time.Sleep(time.Minute)
 			if _, err := s.Stat(d); errors.Is(err, oci.ErrNotFound) != wantMissing {
-				t.Errorf("%v: Stat = %v; want ErrNotFound: %t", cause, err, wantMissing)
+				t.Errorf("with injected error %v, Stat() = %v; want blob reported as not found = %t",
+					cause, err, wantMissing)
 			}
 			if err := s.DeleteCached(d); err != nil { // DeleteCached must skip hosted blobs
 				t.Fatal(err)
@@ -56,7 +58,7 @@ func TestAccessDeniedHidesBlobTemporarily(t *testing.T) {
 	}
 }
 
-func TestAccessDeniedBlobStaysDeleted(t *testing.T) {
+func TestUnreadableBlobDoesNotReappearAfterDelete(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		data := blobstoretest.Data(1, 1000)
 		d := blobstoretest.Digest(data)
@@ -82,9 +84,9 @@ func TestAccessDeniedBlobStaysDeleted(t *testing.T) {
 	})
 }
 
-// If a hosted blob is stored again while a permission error hides it, the new copy stays hosted. It must not become
-// evictable, because there is no upstream to download it from (P5).
-func TestAccessDeniedBlobStaysHostedIfReplaced(t *testing.T) {
+// A hosted (pushed) blob must stay exempt from eviction if it is stored again while its file is unreadable, because it
+// cannot be downloaded from an upstream (P5).
+func TestUnreadableBlobStaysHostedWhenStoredAgain(t *testing.T) {
 	data := blobstoretest.Data(1, 1000)
 	d := blobstoretest.Digest(data)
 	put := func(t *testing.T, s *blobstore.Store) error { return s.Put(t.Context(), d, data, blobstore.Origin{}) }

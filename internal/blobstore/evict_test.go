@@ -34,7 +34,7 @@ func hasBlob(s *blobstore.Store, data []byte) bool {
 	return err == nil
 }
 
-func TestEvictRemovesLRUBlobsToLowMark(t *testing.T) {
+func TestEvictRemovesLRUBlobsUntilLowWatermark(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := openStore(t, func(c *blobstore.Config) {
 			c.MaxBytes = 10 * mebi
@@ -56,7 +56,7 @@ func TestEvictRemovesLRUBlobsToLowMark(t *testing.T) {
 		stop := runStore(t, s)
 		time.Sleep(30 * time.Second)
 		if got := s.Usage().Blobs; got != 9 {
-			t.Errorf("blob count below the high mark = %d; want 9", got)
+			t.Errorf("store has %d blobs before reaching the eviction threshold; want all 9", got)
 		}
 
 		all = append(all, blobstoretest.Data(9, mebi))
@@ -72,7 +72,7 @@ func TestEvictRemovesLRUBlobsToLowMark(t *testing.T) {
 	})
 }
 
-func TestEvictKeepsBlobsRejectedByMayEvict(t *testing.T) {
+func TestEvictKeepsBlobsVetoedByCallback(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		rejected := blobstoretest.Data(0, mebi)
 		var queried atomic.Int64
@@ -101,14 +101,14 @@ func TestEvictKeepsBlobsRejectedByMayEvict(t *testing.T) {
 		time.Sleep(30 * time.Second)
 		stop()
 		if !hasBlob(s, rejected) || s.Usage().Blobs != 8 || queried.Load() != 3 {
-			t.Errorf("rejected blob kept = %v, blob count = %d, digests passed to MayEvict = %d; want true, 8, 3",
+			t.Errorf("vetoed blob kept = %v, %d blobs left, %d offered to MayEvict; want it kept, 8 left, 3 offered",
 				hasBlob(s, rejected), s.Usage().Blobs, queried.Load())
 		}
 	})
 }
 
-// A blob can be pushed while MayEvict is deciding whether to evict it. The blob is then hosted and must be kept (P5).
-func TestEvictKeepsNewlyHostedBlob(t *testing.T) {
+// A cached blob must not be evicted if a client pushes it after it has been selected for eviction (P5).
+func TestEvictKeepsBlobPushedDuringEviction(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		pushed := blobstoretest.Data(0, mebi)
 		var s *blobstore.Store
@@ -132,7 +132,8 @@ func TestEvictKeepsNewlyHostedBlob(t *testing.T) {
 		time.Sleep(30 * time.Second)
 		stop()
 		if isKept, hosted := hasBlob(s, pushed), s.Usage().Hosted; !isKept || hosted != 1 {
-			t.Errorf("pushed blob kept = %t, hosted blob count = %d; want true, 1", isKept, hosted)
+			t.Errorf("pushed blob kept = %t, with %d hosted blobs in the store; want it kept as the only hosted blob",
+				isKept, hosted)
 		}
 	})
 }
@@ -200,7 +201,7 @@ func TestEvictKeepsOpenBlobReadable(t *testing.T) {
 }
 
 // When free disk space is below MinFreeBytes, the store rejects new blobs and raises an alarm (P10).
-func TestLowFreeSpaceRejectsBlobs(t *testing.T) {
+func TestStoreRejectsBlobsWhenDiskSpaceIsLow(t *testing.T) {
 	s := openStore(t, func(c *blobstore.Config) { c.MinFreeBytes = 1 << 60 })
 	if err := s.CheckWritable(); !errors.Is(err, blobstore.ErrNotStored) {
 		t.Errorf("CheckWritable = %v; want ErrNotStored", err)
@@ -263,19 +264,20 @@ func TestScrubReverifiesBlobAfterInterval(t *testing.T) {
 		}
 
 		if !checked() {
-			t.Error("Checked after Commit = false; want true")
+			t.Error("blob is unverified immediately after Commit; want it verified")
 		}
 
 		time.Sleep(25 * time.Hour)
 		if checked() {
-			t.Error("Checked after the scrub interval = true; want false")
+			t.Error("blob is still marked as verified after the scrub interval; want it unverified")
 		}
 
 		stop := runStore(t, s)
 		time.Sleep(time.Hour)
 		stop()
 		if !checked() || s.Stats().Scrubbed != mebi {
-			t.Errorf("Checked = %v, Scrubbed = %d bytes; want true, 1 MiB", checked(), s.Stats().Scrubbed)
+			t.Errorf("blob verified = %v after scrubbing %d bytes; want it verified after 1 MiB",
+				checked(), s.Stats().Scrubbed)
 		}
 	})
 }

@@ -64,7 +64,7 @@ func openPartial(t *testing.T, s *blobstore.Store, l *piece.List) *blobstore.Par
 	return p
 }
 
-func TestDiskFailureRejectsBlobsUntilRepaired(t *testing.T) {
+func TestStoreRejectsBlobsUntilDiskRecovers(t *testing.T) {
 	data := blobstoretest.Data(1, 12*blobstoretest.PieceSize)
 	for name, tc := range map[string]struct {
 		err  error
@@ -90,7 +90,7 @@ func TestDiskFailureRejectsBlobsUntilRepaired(t *testing.T) {
 			s := openFaulty(t, bad, nil)
 
 			if err := pull(t, s, data); !errors.Is(err, blobstore.ErrNotStored) || !errors.Is(err, tc.err) {
-				t.Errorf("pull = %v; want ErrNotStored wrapping %v", err, tc.err)
+				t.Errorf("storing a blob on a failing disk returned %v; want ErrNotStored wrapping %v", err, tc.err)
 			}
 			if alarm := s.Usage().Alarm; hasBlob(s, data) || alarm == "" {
 				t.Errorf("blob stored = %v, Alarm = %q; want false and a non-empty alarm", hasBlob(s, data), alarm)
@@ -98,13 +98,14 @@ func TestDiskFailureRejectsBlobsUntilRepaired(t *testing.T) {
 
 			bad.disabled.Store(true)
 			if err := pull(t, s, data); err != nil || s.Unwritable() {
-				t.Errorf("after the disk recovered: pull = %v, Unwritable = %v; want nil, false", err, s.Unwritable())
+				t.Errorf("storing a blob after the disk recovered returned %v (store unwritable: %v); want success",
+					err, s.Unwritable())
 			}
 		})
 	}
 }
 
-func TestDiskFullRaisesAlarmAndRecovers(t *testing.T) {
+func TestFullDiskRaisesAlarmUntilSpaceIsFreed(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		bad := &fault{err: syscall.ENOSPC, ops: "write", path: "partial"}
 		s := openFaulty(t, bad, func(c *blobstore.Config) { c.ScrubRate = 0 })
@@ -114,7 +115,8 @@ func TestDiskFullRaisesAlarmAndRecovers(t *testing.T) {
 
 		err := p.WritePiece(0, blobstoretest.Piece(l, data, 0))
 		if !errors.Is(err, blobstore.ErrNotStored) || !s.Unwritable() {
-			t.Fatalf("on a full disk: WritePiece = %v, Unwritable = %v; want ErrNotStored, true", err, s.Unwritable())
+			t.Fatalf("WritePiece on a full disk = %v, Unwritable = %v; want ErrNotStored and an unwritable store",
+				err, s.Unwritable())
 		}
 		if u := s.Usage(); !strings.Contains(u.Alarm, "no space left") {
 			t.Errorf(`Usage = %+v; want an alarm containing "no space left"`, u)
@@ -142,7 +144,8 @@ func TestDiskFullRaisesAlarmAndRecovers(t *testing.T) {
 		time.Sleep(11 * time.Second) // the store probes the disk every ten seconds
 		stop()
 		if alarm := s.Usage().Alarm; alarm != "" || s.Unwritable() {
-			t.Errorf("after recovery: Alarm = %q, Unwritable = %v; want no alarm, false", alarm, s.Unwritable())
+			t.Errorf("after the disk recovered, Alarm = %q and Unwritable = %v; want no alarm and a writable store",
+				alarm, s.Unwritable())
 		}
 		blobstoretest.Commit(t, s, data)
 	})
@@ -197,13 +200,14 @@ func TestPartialBlobDiscardsUnreadablePiece(t *testing.T) {
 
 	buf := make([]byte, blobstoretest.PieceSize)
 	if _, err := p.ReadPiece(1, buf); !errors.Is(err, syscall.EIO) || p.Has(1) || len(reported.pieces) != 1 {
-		t.Errorf("ReadPiece(1) = %v, Has(1) = %v, corrupt pieces = %v; want EIO, false, one piece",
+		t.Errorf("ReadPiece(1) = %v (piece kept: %v, reports: %v); want EIO, with the piece discarded and reported",
 			err, p.Has(1), reported.pieces)
 	}
 
 	bad.disabled.Store(true)
 	if err := p.WritePiece(1, blobstoretest.Piece(l, data, 1)); err != nil || !p.Has(1) {
-		t.Errorf("after recovery: WritePiece(1) = %v, Has(1) = %v; want nil, true", err, p.Has(1))
+		t.Errorf("WritePiece(1) after the disk recovered = %v (piece stored: %v); want the piece stored without error",
+			err, p.Has(1))
 	}
 }
 
@@ -249,7 +253,8 @@ func TestCrashRecoveryAfterEachDiskOperation(t *testing.T) {
 		})
 
 		if err := pull(t, s, layer); err != nil && !errors.Is(err, blobstore.ErrAlreadyCommitted) {
-			t.Errorf("crash after %d operations: pull = %v; want nil or ErrAlreadyCommitted", n, err)
+			t.Errorf("crash after %d operations: storing the layer again returned %v; want nil or ErrAlreadyCommitted",
+				n, err)
 		}
 		if err := s.Close(); err != nil {
 			t.Fatal(err)

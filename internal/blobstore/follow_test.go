@@ -31,7 +31,7 @@ func readAll(ctx context.Context, f *blobstore.Follower) ([]byte, error) {
 	}
 }
 
-func TestFollowerReadsUploadInProgress(t *testing.T) {
+func TestFollowUploadReadsDataAsItArrives(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := openStore(t, nil)
 		u := startUpload(t, s)
@@ -62,7 +62,7 @@ func TestFollowerReadsUploadInProgress(t *testing.T) {
 
 		<-done
 		if readErr != nil || !bytes.Equal(got, data) || f.Digest() != blobstoretest.Digest(data) {
-			t.Errorf("readAll = %d bytes with digest %s, %v; want %d bytes with digest %s",
+			t.Errorf("read %d bytes with digest %s from the upload (error: %v); want %d bytes with digest %s",
 				len(got), f.Digest(), readErr, len(data), blobstoretest.Digest(data))
 		}
 		if err := f.Close(); err != nil {
@@ -75,7 +75,7 @@ func TestFollowerReadsUploadInProgress(t *testing.T) {
 	})
 }
 
-func TestFollowerReadsAllDataAfterCommit(t *testing.T) {
+func TestFollowUploadReadsAllDataAfterCommit(t *testing.T) {
 	s := openStore(t, nil)
 	u := startUpload(t, s)
 	data := blobstoretest.Data(1, mebi)
@@ -90,11 +90,11 @@ func TestFollowerReadsAllDataAfterCommit(t *testing.T) {
 		t.Fatal(err)
 	}
 	if got, err := readAll(t.Context(), f); err != nil || !bytes.Equal(got, data) {
-		t.Errorf("readAll after Commit = %d bytes, %v; want the uploaded data", len(got), err)
+		t.Errorf("read %d bytes from the committed upload (error: %v); want all of the uploaded data", len(got), err)
 	}
 }
 
-func TestFollowerStopsOnCancellation(t *testing.T) {
+func TestFollowUploadStopsOnCancellation(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := openStore(t, nil)
 		u := startUpload(t, s)
@@ -125,8 +125,8 @@ func TestFollowerStopsOnCancellation(t *testing.T) {
 	})
 }
 
-// A failed sync rolls an upload back to its last saved offset. A follower that has read past that offset must fail.
-func TestFollowerFailsAfterUploadRollback(t *testing.T) {
+// A reader of an upload in progress must get an error if a failed disk sync discards data that it has already read.
+func TestFollowUploadFailsAfterRollback(t *testing.T) {
 	bad := &fault{err: errors.New("bad"), ops: "sync", path: ".data"}
 	bad.disabled.Store(true)
 	s := openFaulty(t, bad, nil)
@@ -155,7 +155,8 @@ func TestFollowerFailsAfterUploadRollback(t *testing.T) {
 
 	bad.disabled.Store(false)
 	if _, err := u.Append(t.Context(), body); !errors.Is(err, blobstore.ErrNotStored) || u.Offset() != 1000 {
-		t.Fatalf("Append = %v, Offset = %d; want ErrNotStored, 1000", err, u.Offset())
+		t.Fatalf("Append with a failing sync = %v, leaving offset %d; want ErrNotStored and offset 1000",
+			err, u.Offset())
 	}
 	if _, err := f.Read(t.Context(), make([]byte, 1)); !errors.Is(err, upload.ErrCancelled) {
 		t.Errorf("Read after the upload was rolled back = %v; want ErrCancelled", err)

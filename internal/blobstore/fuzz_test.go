@@ -19,7 +19,8 @@ func checkReencode(t *testing.T, raw []byte, reencode func([]byte) ([]byte, bool
 
 	again, ok := reencode(written)
 	if !ok || !bytes.Equal(written, again) {
-		t.Errorf("input %q: reencode(%q) = %q, %v; want the same bytes, true", raw, written, again, ok)
+		t.Errorf("input %q was encoded as %q, but a second round trip returned %q (ok: %v); want the same bytes",
+			raw, written, again, ok)
 	}
 }
 

@@ -30,7 +30,7 @@ func openOnBadDisk(t *testing.T) (*blobstore.Store, *baddisk.Disk) {
 }
 
 // While the disk hangs, Put and StartUpload fail with ErrHung, but OpenPartial waits for the disk to recover (P3).
-func TestDiskHangBlocksOnlyOpenPartial(t *testing.T) {
+func TestDiskHangFailsUploadsButDelaysDownloads(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s, bad := openOnBadDisk(t)
 		bad.Freeze()
@@ -55,10 +55,11 @@ func TestDiskHangBlocksOnlyOpenPartial(t *testing.T) {
 
 		time.Sleep(26 * time.Second)
 		if !s.Unwritable() || s.IsFrozen() {
-			t.Errorf("after 29 s: Unwritable = %v, IsFrozen = %v; want true, false", s.Unwritable(), s.IsFrozen())
+			t.Errorf("after a 29s disk hang, Unwritable = %v and IsFrozen = %v; want unwritable but not yet frozen",
+				s.Unwritable(), s.IsFrozen())
 		}
 		if time.Sleep(time.Second); !s.IsFrozen() {
-			t.Error("after 30 s: IsFrozen = false; want true")
+			t.Error("IsFrozen() = false after the disk hung for 30s; want true")
 		}
 		if alarm := s.Usage().Alarm; !strings.Contains(alarm, "is unresponsive") {
 			t.Errorf("Alarm = %q; want it to report an unresponsive disk", alarm)
@@ -95,12 +96,12 @@ func TestDiskHangNotReportedForSlowOperation(t *testing.T) {
 	})
 }
 
-func TestDiskHangDoesNotBlockExternalWriter(t *testing.T) {
+func TestDiskHangDoesNotBlockCallerIndefinitely(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s, bad := openOnBadDisk(t)
 		bad.Freeze()
 		if err := s.UnlessDiskHangs(func() error { bad.AwaitThaw(); return nil }); !errors.Is(err, blobstore.ErrHung) {
-			t.Errorf("UnlessDiskHangs = %v; want ErrHung", err)
+			t.Errorf("operation on a hung disk returned %v; want ErrHung", err)
 		}
 	})
 }

@@ -65,7 +65,7 @@ func TestSetHostedFailsOnFullDisk(t *testing.T) {
 	}
 }
 
-func TestEachHostedReflectsChanges(t *testing.T) {
+func TestHostedBlobListReflectsChanges(t *testing.T) {
 	s := openStore(t, nil)
 	var digests []oci.Digest
 	for k := range uint64(4) {
@@ -103,7 +103,7 @@ func TestEachHostedReflectsChanges(t *testing.T) {
 	before := s.HostedChanges()
 	err := errors.Join(s.SetHosted(digests[1], true), s.AddRepoLink(nginx, digests[1]))
 	if err != nil || s.HostedChanges() != before {
-		t.Errorf("updating an already hosted blob = %v, HostedChanges = %d; want nil, %d",
+		t.Errorf("updating an already hosted blob returned %v, change count = %d; want no error and still %d",
 			err, s.HostedChanges(), before)
 	}
 

@@ -124,7 +124,7 @@ func commitShuffled(s *blobstore.Store, data []byte, r *rand.Rand) error {
 }
 
 // Committed blobs survive when the process is killed at a random time (P5).
-func TestKillPreservesCommittedBlobs(t *testing.T) {
+func TestCommittedBlobsSurviveProcessKill(t *testing.T) {
 	testsize.SkipIfShort(t)
 	t.Parallel()
 	budget := testsize.Pick(time.Second, 15*time.Second)
@@ -198,7 +198,7 @@ func verifyAfterKill(t *testing.T, dir string, kept map[oci.Digest][]byte, delet
 	t.Helper()
 	s, err := blobstore.Open(blobstore.Default(dir), testLogger(t))
 	if err != nil {
-		t.Fatalf("Open after a kill = %v; want nil", err)
+		t.Fatalf("reopening the store after the process was killed: %v", err)
 	}
 	defer func() { _ = s.Close() }()
 

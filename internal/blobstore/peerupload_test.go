@@ -30,7 +30,7 @@ func chunks(data []byte, n int, freed *atomic.Int64) func(context.Context) (blob
 	}
 }
 
-// Peer uploads are exempt from the MaxUploads and MaxBlobSize limits.
+// Uploads from other nodes are exempt from the MaxUploads and MaxBlobSize limits, which apply to clients.
 func TestPeerUploadCommitsBlob(t *testing.T) {
 	t.Parallel()
 	s := openStore(t, func(c *blobstore.Config) {
@@ -61,7 +61,7 @@ func TestPeerUploadCommitsBlob(t *testing.T) {
 			}
 			got, err := blobstoretest.Read(t, s, d)
 			if info, statErr := s.Stat(d); err != nil || !bytes.Equal(got, data) || statErr != nil || !info.Hosted {
-				t.Errorf("Read(%s) = %d bytes, %v; Stat = %+v, %v; want an intact, hosted blob",
+				t.Errorf("reading blob %s returned %d bytes, %v, and Stat = %+v, %v; want an intact, hosted blob",
 					d, len(got), err, info, statErr)
 			}
 		}
@@ -107,7 +107,7 @@ func TestPeerUploadCleansUpWhenAborted(t *testing.T) {
 	}
 
 	if use := s.Usage(); use.Blobs != 0 || use.UploadBytes != 0 {
-		t.Errorf("Usage = %d blobs, %d upload bytes; want 0, 0", use.Blobs, use.UploadBytes)
+		t.Errorf("aborted uploads left %d blobs and %d bytes of upload data; want none", use.Blobs, use.UploadBytes)
 	}
 }
 
@@ -125,7 +125,8 @@ func TestPeerUploadFailsOnQuotaOrSyncError(t *testing.T) {
 	var freed atomic.Int64
 	err = u.AppendChunks(t.Context(), chunks(make([]byte, 4*mebi), mebi, &freed))
 	if !errors.Is(err, blobstore.ErrNotStored) || freed.Load() != 4 {
-		t.Errorf("AppendChunks = %v, freed chunks = %d; want ErrNotStored, 4", err, freed.Load())
+		t.Errorf("AppendChunks beyond the quota returned %v and freed %d chunks; want ErrNotStored and 4 chunks",
+			err, freed.Load())
 	}
 
 	bad := &fault{err: syscall.EIO, ops: "sync", path: ".data"}
@@ -141,7 +142,8 @@ func TestPeerUploadFailsOnQuotaOrSyncError(t *testing.T) {
 	// The kernel reports a sync error only once, but retrying the commit must still fail.
 	for range 2 {
 		if err := u.Commit(t.Context(), blobstoretest.Digest(data), pushed); err == nil || hasBlob(s, data) {
-			t.Errorf("Commit after a sync error = %v, blob stored = %v; want an error, false", err, hasBlob(s, data))
+			t.Errorf("Commit after a sync error = %v (blob stored: %v); want an error and no stored blob",
+				err, hasBlob(s, data))
 		}
 		bad.disabled.Store(true)
 	}
@@ -170,7 +172,7 @@ func TestPeerUploadIsDeletedOnRestart(t *testing.T) {
 	s = openDir(t, dir, nil)
 	left, err := os.ReadDir(filepath.Join(dir, "uploads"))
 	if err != nil || len(left) != 0 || s.Usage().UploadBytes != 0 {
-		t.Errorf("after restart: upload files = %v, %v, UploadBytes = %d; want no files and 0 bytes",
+		t.Errorf("upload files after a restart = %v (error: %v), using %d bytes; want no files and 0 bytes",
 			left, err, s.Usage().UploadBytes)
 	}
 }

@@ -27,7 +27,8 @@ func TestRecordsPersistAndExpire(t *testing.T) {
 		t.Helper()
 		got, stored, err := s.Record("tag", "nginx:1")
 		if err != nil || string(got) != "sha256:2" || time.Since(stored) > time.Minute {
-			t.Errorf("%s: Record = %q, %v, %v; want sha256:2, stored within the last minute", when, got, stored, err)
+			t.Errorf("%s: record = %q, stored at %v (error: %v); want sha256:2, stored within the last minute",
+				when, got, stored, err)
 		}
 		if _, _, err := s.Record("tag", "old"); !errors.Is(err, oci.ErrNotFound) {
 			t.Errorf("%s: Record for an expired key = %v; want oci.ErrNotFound", when, err)
@@ -66,7 +67,8 @@ func TestRecordsRespectCountAndSizeLimits(t *testing.T) {
 		}
 	}
 	if _, _, err := s.Record("tag", "999"); err != nil || left > 100 || left < 80 {
-		t.Errorf("record count = %d, lookup of newest record = %v; want 80 to 100, nil", left, err)
+		t.Errorf("%d records remain (error reading the newest: %v); want 80 to 100 records, including the newest",
+			left, err)
 	}
 
 	if err := s.PutRecord("tag", "large", make([]byte, 9000), time.Time{}); !errors.Is(err, oci.ErrTooLarge) {
@@ -74,7 +76,7 @@ func TestRecordsRespectCountAndSizeLimits(t *testing.T) {
 	}
 }
 
-func TestRecordFloodDoesNotEvictOtherKinds(t *testing.T) {
+func TestRecordsOfOneKindDoNotEvictOtherKinds(t *testing.T) {
 	for _, size := range []int{1, 3000} { // small records exceed MaxRecords; large records exceed MaxRecordBytes
 		s := openStore(t, func(c *blobstore.Config) {
 			c.MaxRecords = 100
@@ -91,7 +93,8 @@ func TestRecordFloodDoesNotEvictOtherKinds(t *testing.T) {
 		put("tag", 20, 50)
 		put("list", 300, size)
 		if left := len(s.RecordKeys("tag")); left != 20 {
-			t.Errorf("tag record count = %d after adding 300 list records of %d bytes; want 20", left, size)
+			t.Errorf("%d tag records remain after adding 300 records of another kind (%d bytes each); want all 20",
+				left, size)
 		}
 	}
 }
@@ -114,8 +117,8 @@ func TestRecordsStayDroppedAfterRestart(t *testing.T) {
 	}
 }
 
-// Records that refer to stored blobs have their own quota, as do records that refer to blobs protected by Keep. A flood
-// of records in one group cannot evict the records in another (P15).
+// Records have three separate quotas: one for blobs protected by Store.Keep, one for other stored blobs, and one for
+// everything else. Exceeding one quota must not evict records that count toward another (P15).
 func TestRecordGroupsHaveSeparateQuotas(t *testing.T) {
 	s := openStore(t, func(c *blobstore.Config) { c.MaxRecords = 20 })
 	kept := oci.FromBytes(oci.SHA256, []byte("kept"))

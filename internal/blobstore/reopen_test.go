@@ -273,7 +273,8 @@ func TestPartialBlobSurvivesRestart(t *testing.T) {
 	defer p.Close()
 	if p.List().ID() != l.ID() ||
 		p.List().Known() != l.Count() || p.Bitmap().Count() != 4 || !s.HasRepoLink(nginx, l.Digest()) {
-		t.Errorf("after restart: list ID = %v, Known = %d, pieces = %d; want same list, 4 pieces and a repository link",
+		t.Errorf("after a restart, the partial blob has piece list %v with %d hashes, and %d stored pieces; "+
+			"want the complete original list, 4 pieces and a repository link",
 			p.List().ID(), p.List().Known(), p.Bitmap().Count())
 	}
 
@@ -282,7 +283,7 @@ func TestPartialBlobSurvivesRestart(t *testing.T) {
 		t.Errorf("ReadPiece(1) = %d, %v; want the original piece", n, err)
 	}
 	if _, err := p.ReadPiece(4, buf); err == nil || p.Has(4) || len(reported.pieces) != 1 {
-		t.Errorf("ReadPiece(4) = %v, Has(4) = %v, corrupt pieces = %v; want an error, false, one piece",
+		t.Errorf("ReadPiece(4) = %v (piece kept: %v, reports: %v); want an error and the piece dropped and reported",
 			err, p.Has(4), reported.pieces)
 	}
 
@@ -319,7 +320,7 @@ func TestPartialBlobReadableAfterRestart(t *testing.T) {
 	_ = s.Close()
 
 	s = openDir(t, dir, nil)
-	// Use a list without intermediate hash states, like a node that has just rejoined the download.
+	// Reopen the blob with a piece list that has no hashes yet, as a node does when it resumes a download.
 	fresh, err := piece.FromHeader(l.Header())
 	if err != nil {
 		t.Fatal(err)
@@ -341,8 +342,8 @@ func TestPartialBlobReadableAfterRestart(t *testing.T) {
 	}
 }
 
-// When a partial blob is reopened with a different piece list, it keeps its pieces only if they all match the new list.
-func TestPartialBlobRevalidatedOnListChange(t *testing.T) {
+// When a partial blob is reopened with different piece hashes, it keeps its pieces only if they all match those hashes.
+func TestPartialBlobIsReverifiedWhenPieceHashesChange(t *testing.T) {
 	data := blobstoretest.Data(4, 6*blobstoretest.PieceSize)
 	forged := bytes.Clone(data)
 	forged[3*blobstoretest.PieceSize] ^= 1
@@ -374,7 +375,8 @@ func TestPartialBlobRevalidatedOnListChange(t *testing.T) {
 			t.Fatal(err)
 		}
 		if got := p.Bitmap().Count(); got != want {
-			t.Errorf("OpenPartial with a new list kept %d of %d pieces; want %d", got, stored, want)
+			t.Errorf("reopening the partial blob with different piece hashes kept %d of %d pieces; want %d",
+				got, stored, want)
 		}
 
 		for i := range p.List().Count() {

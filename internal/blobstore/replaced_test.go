@@ -98,7 +98,7 @@ func TestEvictSkipsRecreatedBlob(t *testing.T) {
 		time.Sleep(30 * time.Second)
 		stop()
 		if !hasBlob(s, old) || s.Stats().Evicted == 0 {
-			t.Errorf("recreated blob kept = %v, Evicted = %d; want true, at least 1",
+			t.Errorf("recreated blob kept = %v after %d evictions; want it kept and another blob evicted",
 				hasBlob(s, old), s.Stats().Evicted)
 		}
 	})

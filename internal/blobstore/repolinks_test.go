@@ -10,9 +10,9 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// A farm member can make a node link a hosted layer to many repositories. Without a limit, the metadata file would grow
-// too large to load, and the blob would lose the hosted flag that is stored in the same file.
-func TestRepoLinkLimitProtectsHostedBlob(t *testing.T) {
+// A blob can be linked to at most 1,000 repositories. Otherwise, a malicious member could make its metadata file too
+// large to load, and a pushed blob would lose its protection from eviction.
+func TestRepositoryLinksPerBlobAreLimited(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
 	raw := []byte("layer")
@@ -45,7 +45,7 @@ func TestRepoLinkLimitProtectsHostedBlob(t *testing.T) {
 
 	s = openDir(t, dir, nil)
 	if info, err := s.Stat(d); !info.Hosted || len(s.RepoLinks(d)) != 1000 {
-		t.Errorf("after restart: Hosted = %t, error = %v, link count = %d; want true, nil, 1000",
+		t.Errorf("after a restart, Hosted = %t (error: %v) with %d links; want a hosted blob with 1000 links",
 			info.Hosted, err, len(s.RepoLinks(d)))
 	}
 }

@@ -58,7 +58,8 @@ func TestPartialDigestsListsClosedPartialBlobs(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if err := s.AddRepoLink(nginx, q.List().Digest()); err != nil { // the link keeps Close from deleting the empty blob
+	// Link the empty partial blob to a repository, because Close would otherwise delete it.
+	if err := s.AddRepoLink(nginx, q.List().Digest()); err != nil {
 		t.Fatal(err)
 	}
 

@@ -48,7 +48,7 @@ func readFile(t *testing.T, name string) []byte {
 
 // A stale index must not undo a metadata change after a crash, even if the new metadata file has the same size and
 // modification time as the old file (P5).
-func TestIndexIgnoredIfFileChangedInSameTick(t *testing.T) {
+func TestIndexIgnoredIfMetadataChangedWithSameModTime(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		dir := t.TempDir()
 		data := blobstoretest.Data(1, 1000)
@@ -110,7 +110,7 @@ func TestIndexAvoidsMetadataReadsOnOpen(t *testing.T) {
 		dir, d := indexedBlob(t)
 		replaceFile(t, metadataFile(dir, d), make([]byte, len(readFile(t, metadataFile(dir, d)))))
 		if !openWithVirtualFileTimes(t, dir).HasRepoLink(nginx, d) {
-			t.Error("HasRepoLink = false; want true, because Open should load the metadata from the index")
+			t.Error("repository link is missing; want Open to load it from the index without reading the metadata file")
 		}
 	})
 }

@@ -11,8 +11,7 @@ import (
 	"github.com/pullonce/pullonce/test/needs"
 )
 
-// Container engines send an upload in several requests, each of which resumes it. The upload directory must be synced
-// only once, not once per request.
+// The upload directory must be synced only once per upload, even if the client sends the data in several requests.
 func TestSystemResumedUploadSyncsDirectoryOnce(t *testing.T) {
 	const tracedEnv = "PULLONCE_TRACED" // set in the traced process
 	if os.Getenv(tracedEnv) != "" {

@@ -46,7 +46,7 @@ func reopenUpload(t testing.TB, s *blobstore.Store, id string) *blobstore.Upload
 func appendAll(t testing.TB, u *blobstore.Upload, data []byte) {
 	t.Helper()
 	if n, err := u.Append(t.Context(), bytes.NewReader(data)); err != nil || n != int64(len(data)) {
-		t.Fatalf("Append of %d bytes = %d, %v; want all bytes written", len(data), n, err)
+		t.Fatalf("appending %d bytes wrote %d bytes (error: %v); want all bytes written", len(data), n, err)
 	}
 }
 
@@ -65,7 +65,7 @@ func wantBlob(t *testing.T, s *blobstore.Store, d oci.Digest, data []byte) {
 func wantNoUploads(t *testing.T, s *blobstore.Store, dir string) {
 	t.Helper()
 	if u := s.Usage(); u.Uploads != 0 || u.UploadBytes != 0 {
-		t.Errorf("Usage = %d uploads, %d upload bytes; want 0, 0", u.Uploads, u.UploadBytes)
+		t.Errorf("store still has %d uploads that use %d bytes; want none", u.Uploads, u.UploadBytes)
 	}
 	files, err := os.ReadDir(filepath.Join(dir, "uploads"))
 	if err != nil || len(files) != 0 {
@@ -178,7 +178,8 @@ func TestUploadSurvivesRestart(t *testing.T) {
 
 	s = openDir(t, dir, nil)
 	if got := s.Usage(); got.Uploads != 1 || got.UploadBytes != n {
-		t.Errorf("Usage = %d uploads, %d upload bytes; want 1, %d", got.Uploads, got.UploadBytes, n)
+		t.Errorf("after a restart, the store has %d uploads that use %d bytes; want 1 upload that uses %d bytes",
+			got.Uploads, got.UploadBytes, n)
 	}
 
 	u = reopenUpload(t, s, id)
@@ -315,7 +316,7 @@ func TestUploadResumesAfterDiskError(t *testing.T) {
 			bad.disabled.Store(false)
 			n, err := u.Append(t.Context(), bytes.NewReader(data[1<<20:]))
 			if !errors.Is(err, blobstore.ErrNotStored) || u.Offset() != 1<<20+n {
-				t.Errorf("Append on a failing disk = %d, %v, Offset = %d; want ErrNotStored and offset %d",
+				t.Errorf("Append on a failing disk = %d bytes, %v at offset %d; want ErrNotStored at offset %d",
 					n, err, u.Offset(), 1<<20+n)
 			}
 			if s.Usage().Alarm == "" {

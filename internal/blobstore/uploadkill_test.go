@@ -106,7 +106,7 @@ type uploadProgress struct {
 
 // After the process is killed, committed uploads are intact and unfinished client uploads resume without losing
 // acknowledged data (P5).
-func TestKillPreservesUploadProgress(t *testing.T) {
+func TestUploadProgressSurvivesProcessKill(t *testing.T) {
 	testsize.SkipIfShort(t)
 	t.Parallel()
 	budget := testsize.Pick(time.Second, 10*time.Second)
@@ -179,7 +179,7 @@ func resumeUploads(t *testing.T, dir string, acked uploadProgress) (resumed int)
 	t.Helper()
 	s, err := blobstore.Open(blobstore.Default(dir), testLogger(t))
 	if err != nil {
-		t.Fatalf("Open after a kill = %v; want nil", err)
+		t.Fatalf("reopening the store after the process was killed: %v", err)
 	}
 	defer func() { _ = s.Close() }()
 
@@ -196,7 +196,7 @@ func resumeUploads(t *testing.T, dir string, acked uploadProgress) (resumed int)
 			t.Errorf("ResumeUpload = %v; want nil", err)
 		default:
 			if u.Offset() < acked.offsets[seed] || acked.committed[seed] {
-				t.Errorf("upload %d: Offset = %d, committed = %v; want at least %d, false",
+				t.Errorf("upload %d resumed at offset %d (committed: %v); want it uncommitted, at offset %d or later",
 					seed, u.Offset(), acked.committed[seed], acked.offsets[seed])
 			}
 			appendAll(t, u, data[u.Offset():])
@@ -234,6 +234,7 @@ func cancelEmptyUpload(t *testing.T, s *blobstore.Store, dir string) {
 		t.Fatalf("ResumeUpload of an unacknowledged upload = %v; want nil", err)
 	}
 	if offset, err := u.Offset(), u.Cancel(); offset != 0 || err != nil {
-		t.Errorf("unacknowledged upload: Offset = %d, Cancel = %v; want 0, nil", offset, err)
+		t.Errorf("unacknowledged upload has offset %d, and cancelling it returned %v; want offset 0 and no error",
+			offset, err)
 	}
 }

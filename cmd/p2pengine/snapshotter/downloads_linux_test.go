@@ -39,13 +39,14 @@ func TestDownloadTimesOutOnUnresponsiveNode(t *testing.T) {
 			defer d.discard()
 
 			if _, err := d.wait(t.Context()); err == nil || time.Since(start) != want {
-				t.Errorf("wait = %v after %v; want an error after %v", err, time.Since(start), want)
+				t.Errorf("download from an unresponsive node returned %v after %v; want an error after %v",
+					err, time.Since(start), want)
 			}
 		})
 	}
 }
 
-func TestPrefetchExpiresOnlyAfterPull(t *testing.T) {
+func TestPrefetchedLayerExpiresOnlyAfterPullEnds(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		ds := newDownloads(t.TempDir(), unresponsiveNode{})
 		lower := ds.claim(t.Context(), p2pengineapi.LayerQuery{Image: "a"})
@@ -58,12 +59,12 @@ func TestPrefetchExpiresOnlyAfterPull(t *testing.T) {
 		}
 
 		if n := countAfter(time.Hour); n != 2 {
-			t.Errorf("downloads while the pull waits for the lower layer = %d; want 2", n)
+			t.Errorf("got %d downloads during the pull; want 2 (the requested layer and the prefetched layer)", n)
 		}
 
 		lower.discard()
 		if n := countAfter(2 * prefetchTTL); n != 0 {
-			t.Errorf("downloads after the prefetch TTL expired = %d; want 0", n)
+			t.Errorf("%d downloads remain after the prefetch TTL expired; want 0", n)
 		}
 	})
 }

@@ -98,7 +98,7 @@ func (g generator) withAttributes(e entry) entry {
 	return e
 }
 
-func TestSystemRandomLayersMatchContainerd(t *testing.T) {
+func TestSystemRandomLayersYieldSameFilesAsContainerd(t *testing.T) {
 	const layers = 3
 	mounted := 0
 	for seed := range *seeds {
@@ -112,13 +112,13 @@ func TestSystemRandomLayersMatchContainerd(t *testing.T) {
 		})
 	}
 
-	newHost(t) // skip the final check if the subtests were skipped
+	newHost(t) // skips the test if this machine cannot mount layers
 	if all := layers * int(*seeds); mounted < all*2/3 {
 		t.Errorf("mounted %d of %d layers; want at least two thirds for a meaningful comparison", mounted, all)
 	}
 }
 
-func TestSystemRealFilesMatchContainerd(t *testing.T) {
+func TestSystemRealArchivesYieldSameFilesAsContainerd(t *testing.T) {
 	h := newHost(t)
 	sparse := t.TempDir()
 	f, err := os.Create(filepath.Join(sparse, "sparse"))
@@ -141,7 +141,7 @@ func TestSystemRealFilesMatchContainerd(t *testing.T) {
 	}
 }
 
-func TestSystemLargeDirectoryMatchesContainerd(t *testing.T) {
+func TestSystemLargeDirectoryYieldsSameFilesAsContainerd(t *testing.T) {
 	var entries []entry
 	for i := range 1500 {
 		entries = append(entries,
@@ -153,7 +153,7 @@ func TestSystemLargeDirectoryMatchesContainerd(t *testing.T) {
 	}
 }
 
-// If mounting a layer might not produce the same files as containerd, the snapshotter lets the engine unpack it.
+// The snapshotter lets containerd unpack a layer whenever mounting that layer might produce different files.
 func TestSystemUnsupportedLayersAreNotMounted(t *testing.T) {
 	base := archiveOf(t, directory("tmp", 0o1777), directory("plain", 0o755),
 		directory("marked", 0o755).withXattr("user.a", "b"),

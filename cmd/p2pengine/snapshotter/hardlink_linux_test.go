@@ -81,11 +81,12 @@ func (n *nodeWithFiles) moveAway(path string) string {
 	return moved
 }
 
-func TestSystemHardLinkIsReadOnlyForNode(t *testing.T) {
+func TestSystemHardLinkedLayerIsReadOnlyForNode(t *testing.T) {
 	n := newNodeWithFiles(t)
-	for want := 1; want <= 2; want++ { // on the second pull, root already owns the file
+	for want := 1; want <= 2; want++ { // the first pull makes root the file's owner, and the second must still link it
 		if linked := n.pullLayer(); linked != want || n.copies != 0 {
-			t.Fatalf("after the pull: %d hard links, %d copies; want %d and 0", linked, n.copies, want)
+			t.Fatalf("layer was hard-linked %d times and copied %d times; want %d hard links and no copies",
+				linked, n.copies, want)
 		}
 	}
 
@@ -154,14 +155,15 @@ func TestSystemHardLinkFallsBackToCopy(t *testing.T) {
 			n := newNodeWithFiles(t)
 			prepare(n)
 			if linked := n.pullLayer(); linked != 0 || n.copies != 1 {
-				t.Errorf("after the pull: %d hard links, %d copies; want 0 and 1", linked, n.copies)
+				t.Errorf("layer was hard-linked %d times and copied %d times; want no hard links and 1 copy",
+					linked, n.copies)
 			}
 		})
 	}
 }
 
 // A compromised node must not be able to trick the snapshotter, which runs as root, into modifying another file.
-func TestSystemHardLinkResistsLinkAttacks(t *testing.T) {
+func TestSystemHardLinkDoesNotModifyUnrelatedFiles(t *testing.T) {
 	hardLinkTo := func(user int, mode os.FileMode) func(*nodeWithFiles) string {
 		return func(n *nodeWithFiles) string {
 			victim := n.moveAway(n.blob)

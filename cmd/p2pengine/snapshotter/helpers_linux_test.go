@@ -90,8 +90,8 @@ func (h *host) startContainerd() {
 	h.t.Cleanup(server.Stop)
 }
 
-// prepareLayer prepares a layer as containerd does. If the Snapshotter mounted the layer, mounts is nil and name
-// identifies the snapshot. Otherwise, the caller must unpack the layer into mounts and commit key as name.
+// prepareLayer calls Prepare for a layer, retrying as containerd does. If the Snapshotter mounts the layer itself, the
+// returned mounts are nil. Otherwise, the caller must unpack the layer into them and pass name and key to Commit.
 func (h *host) prepareLayer(parent string, labels map[string]string) (key, name string, mounts []mount.Mount) {
 	h.t.Helper()
 	for range 3 {
@@ -197,8 +197,8 @@ func (h *host) OpenLayer(ctx context.Context, q p2pengineapi.LayerQuery) (p2peng
 // A pullSpec describes an image and how to pull it.
 type pullSpec struct {
 	layers   [][]byte // tar archives
-	claimed  [][]byte // the archives whose diff IDs the image config lists; defaults to layers
-	ordinary bool     // omit the labels that enable fast start
+	claimed  [][]byte // if set, the image config lists the diff IDs of these archives instead of the real layers
+	ordinary bool     // if true, pull without fast start, so that containerd unpacks every layer
 }
 
 // pull pulls an image and returns its top snapshot and the number of mounted layers. It returns an error if containerd
@@ -264,7 +264,7 @@ func (b oneBlob) ReaderAt(context.Context, ocispec.Descriptor) (content.ReaderAt
 
 func (oneBlob) Close() error { return nil }
 
-// list describes each file that is visible in a container created from the snapshot top. The result is keyed by path.
+// list creates a container from the given snapshot and returns a description of each of its files, keyed by path.
 func (h *host) list(top string) map[string]string {
 	h.t.Helper()
 	key := h.key("container")
@@ -277,7 +277,7 @@ func (h *host) list(top string) map[string]string {
 		return filepath.WalkDir(root, func(path string, _ fs.DirEntry, _ error) error {
 			name := strings.TrimPrefix(path, root)
 			info, err := os.Lstat(path)
-			if err != nil { // overlayfs includes some whiteouts in directory listings
+			if err != nil { // overlayfs lists some deleted files (whiteouts), for which Lstat fails
 				files[name] = errors.Unwrap(err).Error()
 				return nil
 			}

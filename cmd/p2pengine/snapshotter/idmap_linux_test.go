@@ -15,12 +15,12 @@ import (
 )
 
 // A container in a user namespace owns its files, whether it uses an ID-mapped mount or a chowned copy of the image.
-func TestSystemUserNamespaceOwnsFiles(t *testing.T) {
+func TestSystemContainerInUserNamespaceOwnsItsFiles(t *testing.T) {
 	if !engineconfig.CanMapIDs("/") {
 		t.Skip("kernel does not support ID-mapped mounts")
 	}
 
-	// The mapped range includes hostID, so applying the mapping twice would produce a valid but incorrect owner.
+	// Include hostID in the range of container IDs, so that accidentally mapping an ID twice yields the wrong owner.
 	const hostID, idMap = 100000, "0:100000:200000"
 	h := newHost(t)
 	ctx := t.Context()
@@ -49,7 +49,8 @@ func TestSystemUserNamespaceOwnsFiles(t *testing.T) {
 				var stat unix.Stat_t
 				h.must(unix.Stat(filepath.Join(root, name), &stat))
 				if stat.Uid != hostID || stat.Gid != hostID {
-					t.Errorf("parent %s: owner of %s = %d:%d; want %d", parent, name, stat.Uid, stat.Gid, hostID)
+					t.Errorf("in a container based on snapshot %s, file %s has owner %d:%d; want UID and GID %d",
+						parent, name, stat.Uid, stat.Gid, hostID)
 				}
 			}
 			return nil

@@ -51,8 +51,8 @@ func openWithoutMounts(f *testing.F) *Snapshotter {
 	return s
 }
 
-// FuzzLabels prepares a layer with arbitrary labels, which an image's author can control. The engine must receive an
-// ordinary snapshot that cannot be mistaken for another image's mounted layer.
+// FuzzLabels calls Prepare with arbitrary snapshot labels, which an image's author can control. The labels must not be
+// able to change the snapshot's owner or make it impersonate another image's layer.
 func FuzzLabels(f *testing.F) {
 	a, b := oci.FromBytes(oci.SHA256, []byte("a")).String(), oci.FromBytes(oci.SHA512, []byte("b")).String()
 	f.Add(a, "docker.io/team/web:1", a, a+","+b, "0:1000:65536")
@@ -62,7 +62,7 @@ func FuzzLabels(f *testing.F) {
 	s := openWithoutMounts(f)
 	f.Fuzz(func(t *testing.T, chain, image, layer, layers, mapping string) {
 		if chain == "" {
-			return // without a chain ID, this is a container snapshot, whose labels come from the engine
+			return // only layers have a chain ID, and an image's author cannot set labels on other snapshots
 		}
 
 		var queried atomic.Bool

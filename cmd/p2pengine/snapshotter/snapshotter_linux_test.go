@@ -29,7 +29,7 @@ import (
 	"github.com/pullonce/pullonce/internal/rollout/p2pengineapi"
 )
 
-// A layer that claims another layer's diff ID must not be stored under that layer's chain ID.
+// A malicious image must not be able to replace another image's layer by claiming its diff ID (uncompressed digest).
 func TestSystemForgedDiffIDCannotPoisonCache(t *testing.T) {
 	h := newHost(t)
 	base := archiveOf(t, file("base", "x"))
@@ -113,8 +113,8 @@ func TestSystemCorruptLayerIsNotMounted(t *testing.T) {
 	}
 }
 
-// Rotating the tokens creates a new farm. New containers can then no longer use a layer that an attacker forged in the
-// old farm, even after a reboot with the node down. Existing containers and genuine layers are unaffected.
+// After the farm's tokens are rotated, new containers must not use a layer that an attacker forged earlier, even if the
+// host reboots while the node is down. Existing containers and genuine layers are unaffected.
 func TestSystemTokenRotationBlocksForgedLayer(t *testing.T) {
 	h := newHost(t)
 	base, app := archiveOf(t, file("base", "x")), archiveOf(t, file("app", "good"))
@@ -140,14 +140,15 @@ func TestSystemTokenRotationBlocksForgedLayer(t *testing.T) {
 		_, prepareErr := h.Prepare(t.Context(), h.key("container"), forged)
 		_, viewErr := h.View(t.Context(), h.key("view"), forged)
 		if !errors.Is(prepareErr, errLayerMismatch) || !errors.Is(viewErr, errLayerMismatch) {
-			t.Errorf("farm %q: Prepare() = %v, View() = %v on the forged layer; want errLayerMismatch from both",
+			t.Errorf("with farm ID %q, Prepare() = %v and View() = %v for a forged layer; want errLayerMismatch",
 				h.farm, prepareErr, viewErr)
 		}
 		if _, err := h.Mounts(t.Context(), running); err != nil {
-			t.Errorf("farm %q: Mounts() for an existing container = %v; want nil", h.farm, err)
+			t.Errorf("with farm ID %q, Mounts() for an existing container failed: %v", h.farm, err)
 		}
 		if files := h.list(genuine); files["/base"] == "" {
-			t.Errorf("farm %q: files in a new container on the genuine layer = %v; want /base", h.farm, files)
+			t.Errorf("with farm ID %q, a new container on the genuine layer has files %v; want them to include /base",
+				h.farm, files)
 		}
 
 		h.powerOff()
@@ -155,7 +156,7 @@ func TestSystemTokenRotationBlocksForgedLayer(t *testing.T) {
 	}
 }
 
-func TestSystemLayersDownloadOnceInParallel(t *testing.T) {
+func TestSystemLayersAreDownloadedOnceAndInParallel(t *testing.T) {
 	h := newHost(t)
 	layers := [][]byte{archiveOf(t, file("a", "1")), archiveOf(t, file("b", "2")), archiveOf(t, file("c", "3"))}
 
@@ -178,11 +179,11 @@ func TestSystemLayersDownloadOnceInParallel(t *testing.T) {
 }
 
 // Layers are mounted again after a reboot. Removing their snapshots deletes their files and mounts.
-func TestSystemLayerRemountAndCleanup(t *testing.T) {
+func TestSystemLayersSurviveRebootAndCanBeRemoved(t *testing.T) {
 	h := newHost(t)
 	top, mounted, err := h.pull(pullSpec{layers: [][]byte{archiveOf(t, file("a", "1")), archiveOf(t, file("b", "2"))}})
 	if err != nil || mounted != 2 {
-		t.Fatalf("pull() = %d mounted layers, %v; want 2, nil", mounted, err)
+		t.Fatalf("pull mounted %d layers and returned error %v; want 2 layers and no error", mounted, err)
 	}
 	before := h.list(top)
 
@@ -232,7 +233,7 @@ func TestSystemPrepareFailsOnUnmountableLayer(t *testing.T) {
 }
 
 // Older kernels need a loop device to mount an EROFS image.
-func TestSystemMountByLoopDevice(t *testing.T) {
+func TestSystemLayerCanBeMountedWithLoopDevice(t *testing.T) {
 	h := newHost(t)
 	image := filepath.Join(h.dir, "image")
 	target := t.TempDir()
@@ -257,8 +258,8 @@ func (g gatedReader) Read(p []byte) (int, error) {
 	return g.Reader.Read(p)
 }
 
-// While a layer is downloading, its chain ID is an unverified claim from the image config. Containers must wait for
-// verification, and the snapshot is removed if the claim is false (P12).
+// A container must wait until its layers have been downloaded and verified against the image config. A layer that fails
+// verification is removed (P12).
 func TestSystemPendingLayerIsVerifiedBeforeUse(t *testing.T) {
 	h := newHost(t)
 	evil := archiveOf(t, file("app", "evil"))
@@ -279,7 +280,7 @@ func TestSystemPendingLayerIsVerifiedBeforeUse(t *testing.T) {
 	_, waitErr := h.Prepare(shortCtx, "ns/2/container", name)
 	close(open)
 	if !errdefs.IsAlreadyExists(prepareErr) || !errors.Is(waitErr, context.DeadlineExceeded) {
-		t.Fatalf("Prepare(layer) = %v, Prepare(container) = %v; want AlreadyExists and DeadlineExceeded",
+		t.Fatalf("Prepare returned %v for the layer and %v for its container; want AlreadyExists and DeadlineExceeded",
 			prepareErr, waitErr)
 	}
 
@@ -296,8 +297,8 @@ func TestSystemPendingLayerIsVerifiedBeforeUse(t *testing.T) {
 	}
 }
 
-// Inode numbers in Docker containers must fit in 32 bits, even on kernels whose overlayfs defaults to xino=auto.
-func TestSystemInodesFit32BitsWithXinoAuto(t *testing.T) {
+// Inode numbers in Docker containers must fit in 32 bits, even if overlayfs extends them by default (xino=auto).
+func TestSystemDockerInodeNumbersFitIn32Bits(t *testing.T) {
 	h := newHost(t)
 	h.namespace = dockerNamespace
 	top, _, err := h.pull(pullSpec{layers: [][]byte{archiveOf(t, file("a", "1"), link(tar.TypeLink, "b", "a"))}})
@@ -336,13 +337,13 @@ func TestSystemCleanupDoesNotFollowLinksOrMounts(t *testing.T) {
 	h.must(h.Remove(t.Context(), key))
 	h.must(h.Cleanup(t.Context()))
 	if _, err := os.Stat(precious); err != nil || len(h.glob("snapshots/*")) > 0 {
-		t.Errorf("after Cleanup(): Stat(external file) = %v, snapshots = %v; want nil and no snapshots",
+		t.Errorf("after Cleanup, Stat(unrelated file) = %v and snapshots = %v; want the file kept and no snapshots",
 			err, h.glob("snapshots/*"))
 	}
 }
 
-// GNU tar fails if a directory's inode number changes, which can happen when a memory limit evicts cached inodes.
-func TestSystemPodDirectoryInodeIsStable(t *testing.T) {
+// A directory in a pod must keep its inode number when the kernel drops cached inodes. Otherwise, GNU tar fails.
+func TestSystemDirectoryInPodKeepsInodeNumber(t *testing.T) {
 	h := newHost(t)
 	h.namespace = criNamespace
 	top, _, err := h.pull(pullSpec{layers: [][]byte{archiveOf(t, file("a", "1"))}})

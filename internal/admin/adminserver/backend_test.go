@@ -37,7 +37,7 @@ type testFarm struct {
 	members []testMember
 	missing adminapi.MissingHosts
 	ready   error
-	// gatherHangs makes GatherStatus block until its context is done, as if a forwarding member were unresponsive.
+	// gatherHangs makes GatherStatus block until its context is done, which simulates an unresponsive member.
 	gatherHangs bool
 
 	queried     sync.Map // member IDs passed to StatusOf

@@ -39,10 +39,12 @@ func TestAllowedHosts(t *testing.T) {
 		{"::1", false, false},
 	} {
 		if got := specific.allow(row.host); got != row.wantSpecific {
-			t.Errorf("allow(%q) with specific listen addresses = %v; want %v", row.host, got, row.wantSpecific)
+			t.Errorf("Host header %q allowed = %v when listening on specific addresses; want %v",
+				row.host, got, row.wantSpecific)
 		}
 		if got := wildcard.allow(row.host); got != row.wantWildcard {
-			t.Errorf("allow(%q) with a wildcard listen address = %v; want %v", row.host, got, row.wantWildcard)
+			t.Errorf("Host header %q allowed = %v when listening on all addresses; want %v",
+				row.host, got, row.wantWildcard)
 		}
 	}
 }
@@ -67,7 +69,7 @@ func FuzzHostHeader(f *testing.F) {
 		}
 		addr, err := netip.ParseAddr(name)
 		if !strings.EqualFold(name, "localhost") && (err != nil || !addr.Unmap().WithZone("").IsLoopback()) {
-			t.Errorf("allow(%q) = true; want false because %q is not a loopback host", host, name)
+			t.Errorf("Host header %q was accepted; want it rejected because %q is not a loopback host", host, name)
 		}
 	})
 }

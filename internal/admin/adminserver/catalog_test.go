@@ -24,7 +24,7 @@ type catalogFarm struct {
 	err    error         // injected error; BackUpCatalog returns it after writing the backup
 	delay  time.Duration // how long a change takes
 
-	calls    []string // the changes that were made
+	calls    []string // log of the changes that the backend was asked to make
 	restored []byte   // the backup that RestoreCatalog received
 	ctxErr   error    // ctx.Err() at the end of the last change
 }
@@ -101,7 +101,7 @@ func TestCatalogChangesRequireUnixSocket(t *testing.T) {
 		w = get(socketHandler(f), path, nil)
 		wantError(t, path, w, http.StatusMethodNotAllowed, "method_not_allowed")
 		if got := w.Header().Get("Allow"); got != "POST" {
-			t.Errorf("GET %s: Allow is %q; want POST", path, got)
+			t.Errorf("GET %s: Allow header = %q; want POST", path, got)
 		}
 
 		wantError(t, path, get(socketHandler(f), path, func(r *http.Request) {
@@ -129,7 +129,7 @@ func (healthyFarm) RestoreCatalog(context.Context, adminapi.Restore) (adminapi.R
 	return adminapi.RestoreReport{}, adminapi.ErrHasQuorum
 }
 
-func TestRestoreDrainsBodyBeforeRejecting(t *testing.T) {
+func TestRestoreReadsEntireBodyBeforeRejectingRequest(t *testing.T) {
 	backup := bytes.NewReader(make([]byte, 8<<20))
 	w := get(socketHandler(healthyFarm{newCatalogFarm()}), "/v1/catalog/restore?source=backup", func(r *http.Request) {
 		post(r)
@@ -150,12 +150,12 @@ func TestClientCatalogOperations(t *testing.T) {
 	backup := bytes.Repeat([]byte("backup"), 1<<20)
 	s, err := c.RestoreCatalog(t.Context(), adminapi.Restore{Backup: bytes.NewReader(backup), Force: true})
 	if err != nil || s.Catalog.State != adminapi.CatalogVoter || !bytes.Equal(f.restored, backup) {
-		t.Errorf("RestoreCatalog() = %+v, %v after uploading %d bytes; want voter state and %d bytes",
+		t.Errorf("RestoreCatalog() = %+v, %v after uploading %d bytes; want state CatalogVoter and %d bytes uploaded",
 			s, err, len(f.restored), len(backup))
 	}
 
 	if _, err := c.RestoreCatalog(t.Context(), adminapi.Restore{}); err != nil {
-		t.Errorf("RestoreCatalog(newest) = %v; want no error", err)
+		t.Errorf("RestoreCatalog() with default options failed: %v", err)
 	}
 	if r, err := c.RestoreCatalog(t.Context(), adminapi.Restore{PreRotation: true}); err != nil || r.Tags != 3 {
 		t.Errorf("RestoreCatalog(PreRotation) = %+v, %v; want 3 tags", r, err)
@@ -212,7 +212,7 @@ type brokenFile struct{}
 
 func (brokenFile) Read([]byte) (int, error) { return 0, errBrokenFile }
 
-func TestBackupIsCompleteOrFails(t *testing.T) {
+func TestBackupReturnsAllDataOrError(t *testing.T) {
 	f := newCatalogFarm()
 	c := socketClient(t, f)
 
@@ -227,7 +227,7 @@ func TestBackupIsCompleteOrFails(t *testing.T) {
 
 		f.err = errors.New("disk gone")
 		if n, err := c.BackUpCatalog(t.Context(), io.Discard); err == nil {
-			t.Errorf("interrupted BackUpCatalog() = %d, nil; want an error", n)
+			t.Errorf("BackUpCatalog() succeeded with %d bytes although the backend failed; want an error", n)
 		}
 	}
 
@@ -255,7 +255,7 @@ func TestBackupRequiresValidChecksum(t *testing.T) {
 }
 
 // Only one catalog change runs at a time, and it runs to completion even if its client disconnects.
-func TestCatalogChangesAreExclusive(t *testing.T) {
+func TestCatalogChangesRunOneAtATime(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newCatalogFarm()
 		f.delay = 5 * time.Minute // longer than any response timeout
@@ -276,7 +276,7 @@ func TestCatalogChangesAreExclusive(t *testing.T) {
 		cancel()
 		<-done
 		if len(f.calls) != 1 || f.ctxErr != nil {
-			t.Errorf("after the client disconnected: calls = %v, context error = %v; want 1 call, nil",
+			t.Errorf("backend calls after the client disconnected = %v (context error: %v); want 1 uncancelled call",
 				f.calls, f.ctxErr)
 		}
 

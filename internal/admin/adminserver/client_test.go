@@ -99,7 +99,7 @@ func TestBriefStatusKeepsUnhealthyMembers(t *testing.T) {
 
 	s, err := socketClient(t, newFarm(members...)).BriefStatus(t.Context(), 25*time.Second)
 	if err != nil || len(s.Members) != adminapi.MaxBriefMembers || s.Totals.Answered != 200 {
-		t.Fatalf("BriefStatus() = %d members, %d responses, %v; want 50, 200, nil",
+		t.Fatalf("BriefStatus() reported %d members and %d responses (error: %v); want 50 members and 200 responses",
 			len(s.Members), s.Totals.Answered, err)
 	}
 	memberByID(t, &s, "m199")

@@ -70,13 +70,13 @@ func TestReadOnlyEndpoints(t *testing.T) {
 	} {
 		w := get(h, path, nil)
 		if w.Code != http.StatusOK || !strings.Contains(w.Body.String(), want) {
-			t.Errorf("GET %s: %d %s; want 200 with %s", path, w.Code, w.Body, want)
+			t.Errorf("GET %s = %d %s; want 200 and a body that contains %s", path, w.Code, w.Body, want)
 		}
 		if strings.HasPrefix(path, "/v1/") && !strings.Contains(w.Body.String(), `"schema_version": 1`) {
-			t.Errorf("GET %s: %s; want a schema version", path, w.Body)
+			t.Errorf("GET %s returned %s; want it to include schema_version 1", path, w.Body)
 		}
 		if strings.Contains(w.Body.String(), "null") {
-			t.Errorf("GET %s: %s; want empty lists rather than null", path, w.Body)
+			t.Errorf("GET %s returned %s; want empty lists instead of null", path, w.Body)
 		}
 	}
 }
@@ -129,7 +129,7 @@ func TestInvalidRequestsReturnJSONError(t *testing.T) {
 		w := get(h, row.path, row.change)
 		wantError(t, row.name, w, row.status, row.code)
 		if row.status == 405 && w.Header().Get("Allow") != "GET, HEAD" {
-			t.Errorf("%s: Allow is %q; want GET, HEAD", row.name, w.Header().Get("Allow"))
+			t.Errorf("%s: Allow header = %q; want GET, HEAD", row.name, w.Header().Get("Allow"))
 		}
 	}
 }
@@ -157,7 +157,7 @@ func TestResponsesHaveSecurityHeaders(t *testing.T) {
 			"Access-Control-Allow-Origin":  "",
 		} {
 			if got := header.Get(key); got != want {
-				t.Errorf("GET %s: %s is %q; want %q", path, key, got, want)
+				t.Errorf("GET %s: header %s = %q; want %q", path, key, got, want)
 			}
 		}
 	}
@@ -201,7 +201,7 @@ func TestStatusQueuesExcessRequests(t *testing.T) {
 	})
 }
 
-func TestStatusQueueTimeoutReturns503(t *testing.T) {
+func TestStatusReturns503IfQueuedTooLong(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		h := loopbackHandler(newFarm(testMember{id: "a"}, testMember{id: "b", delay: hangs}))
 		ctx, cancel := context.WithCancel(t.Context())

@@ -223,12 +223,12 @@ func TestOpenAPIListsAcceptedParameters(t *testing.T) {
 		checked++
 		accepted := h.endpoints[method+" "+r.URL.Path].params
 		if checkQuery(r, accepted) != nil || len(accepted) != len(r.URL.Query()) {
-			t.Errorf("%s accepts %q; want exactly the documented parameters", o.route, accepted)
+			t.Errorf("endpoint %s accepts parameters %q; want exactly the documented parameters", o.route, accepted)
 		}
 	}
 
 	if checked == 0 {
-		t.Error("isStrict() = false for every operation; want at least one operation to check")
+		t.Error("no endpoint rejects unknown parameters, so nothing was checked; want at least one such endpoint")
 	}
 }
 

@@ -53,7 +53,7 @@ func (engineFarm) EngineOrders(context.Context, p2pengineapi.Report) p2pengineap
 	return p2pengineapi.Orders{}
 }
 
-func TestEngineIgnoresUnknownOptions(t *testing.T) {
+func TestEngineEndpointIgnoresUnknownOptions(t *testing.T) {
 	w := get(socketHandler(engineFarm{}), "/v1/engine?future=true", postBody(`{"future": true}`))
 
 	if w.Code != http.StatusOK {

@@ -34,7 +34,7 @@ func TestQueryFarmIsNotSlowedByDeadMembers(t *testing.T) {
 		t.Logf("querying 1,000 members took %v with %d dead members and %v with none (ratio %.2f)",
 			took, len(want), healthy, float64(took)/float64(healthy))
 		if took > healthy*12/10 || !sameWarnings(s.Warnings, want) {
-			t.Errorf("QueryFarm() took %v with warnings %v; want at most 120%% of %v and warnings %v",
+			t.Errorf("QueryFarm() took %v with warnings %v; want at most 120%% of the %v baseline and warnings %v",
 				took, s.Warnings, healthy, want)
 		}
 	})
@@ -112,10 +112,11 @@ func TestQueryFarmScalesTo1000Members(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s, took := queryFarm(t, newFarm(thousandMembers(func(int) time.Duration { return 20 * time.Millisecond })...))
 		if s.Totals.Answered != 1000 || s.Degraded {
-			t.Errorf("%d members responded, Degraded = %v; want 1000, false", s.Totals.Answered, s.Degraded)
+			t.Errorf("%d members responded and Degraded = %v; want 1000 responses and a healthy farm",
+				s.Totals.Answered, s.Degraded)
 		}
 		if took != 16*20*time.Millisecond {
-			t.Errorf("QueryFarm took %v; want 16 rounds of 20ms", took)
+			t.Errorf("QueryFarm took %v; want 320ms (16 batches of queries at 20ms each)", took)
 		}
 	})
 }
@@ -195,7 +196,8 @@ func TestQueryFarmSkipsDepartedMembers(t *testing.T) {
 		f := newFarm(testMember{id: "a"}, testMember{id: "b", state: member.Left, delay: hangs})
 		s, took := queryFarm(t, f)
 		if _, queried := f.queried.Load("b"); queried || took != 0 {
-			t.Errorf("departed member queried = %v, elapsed time = %v; want false, 0s", queried, took)
+			t.Errorf("QueryFarm contacted the departed member = %v and took %v; want the member skipped without delay",
+				queried, took)
 		}
 		if s.Degraded || len(s.Members) != 1 {
 			t.Errorf("Degraded = %v, Members = %+v; want a healthy farm without member b", s.Degraded, s.Members)
@@ -203,7 +205,7 @@ func TestQueryFarmSkipsDepartedMembers(t *testing.T) {
 	})
 }
 
-// A host that has disappeared from gossip makes the farm degraded, unless host churn is expected.
+// A missing host marks the farm as degraded, unless hosts are expected to come and go (ChurnExpected).
 func TestQueryFarmReportsMissingHosts(t *testing.T) {
 	for _, churn := range []bool{false, true} {
 		f := newFarm(testMember{id: "a"}, testMember{id: "c"})
@@ -214,16 +216,17 @@ func TestQueryFarmReportsMissingHosts(t *testing.T) {
 
 		s, _ := queryFarm(t, f)
 		if got := memberByID(t, s, "b"); got.State != member.Gone || s.Degraded == churn {
-			t.Errorf("ChurnExpected=%v: host state = %s, Degraded = %v; want gone, %v",
+			t.Errorf("with ChurnExpected = %v, the missing host is %s and Degraded = %v; want gone and Degraded = %v",
 				churn, got.State, s.Degraded, !churn)
 		}
 		if named := strings.Contains(s.Summary, "web-7 is gone"); named == churn {
-			t.Errorf("ChurnExpected=%v: Summary = %q; want missing host mentioned: %v", churn, s.Summary, !churn)
+			t.Errorf("with ChurnExpected = %v, the summary is %q; want it to mention the missing host = %v",
+				churn, s.Summary, !churn)
 		}
 	}
 }
 
-func TestQueryFarmIsDegradedWithoutServers(t *testing.T) {
+func TestQueryFarmReportsDegradedFarmWithoutServers(t *testing.T) {
 	f := newFarm(testMember{id: "a"}, testMember{id: "b"})
 	f.missing.Err = errors.New("no server runs")
 	if s, _ := queryFarm(t, f); !s.Degraded || s.Totals.Answered != 2 || s.Warnings[0].Kind != adminapi.WarnServers {
@@ -274,7 +277,8 @@ func TestQueryFarmFallsBackToDirectQueries(t *testing.T) {
 
 		s, took := queryFarm(t, f)
 		if took != 2*time.Second || s.Totals.Answered != 3 || memberByID(t, s, "forwarder").Answered {
-			t.Errorf("%d members responded in %v; want 3 (all except the forwarder) in 2s", s.Totals.Answered, took)
+			t.Errorf("%d members responded in %v; want 3 members (all except the hung member) in 2s",
+				s.Totals.Answered, took)
 		}
 		if _, queried := f.queried.Load("delivered"); queried {
 			t.Error("QueryFarm directly queried a member whose status was already forwarded")

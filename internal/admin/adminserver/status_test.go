@@ -13,7 +13,7 @@ import (
 	"github.com/pullonce/pullonce/internal/pulls"
 )
 
-// A pullingNode reports one pull of an image whose name only local clients are allowed to see.
+// A pullingNode is a fake Backend that reports a single image pull.
 type pullingNode struct{ adminserver.Backend }
 
 func (pullingNode) NodeStatus() adminapi.NodeStatus { return adminapi.NodeStatus{ID: "a"} }
@@ -22,7 +22,7 @@ func (pullingNode) Pulls(context.Context, string, pulls.Query) ([]pulls.Pull, er
 	return []pulls.Pull{{ID: "1", Image: "farm.internal/team/app:1"}}, nil
 }
 
-func TestPullsHideImageNamesFromRemoteClients(t *testing.T) {
+func TestPullListHidesImageNamesFromRemoteClients(t *testing.T) {
 	api := adminserver.New(adminserver.Default(), pullingNode{}, nil, slog.New(slog.DiscardHandler))
 	for from, want := range map[string]bool{"127.0.0.1:1": true, "192.0.2.1:1": false} {
 		w := httptest.NewRecorder()
@@ -31,7 +31,8 @@ func TestPullsHideImageNamesFromRemoteClients(t *testing.T) {
 
 		api.ServeHTTP(w, r)
 		if w.Code != http.StatusOK || strings.Contains(w.Body.String(), "team/app") != want {
-			t.Errorf("GET /v1/pulls from %s = %d %s; want 200, image name visible: %t", from, w.Code, w.Body, want)
+			t.Errorf("GET /v1/pulls from %s = %d %s; want status 200 and image name visible = %t",
+				from, w.Code, w.Body, want)
 		}
 	}
 }

@@ -22,15 +22,15 @@ import (
 	"github.com/pullonce/pullonce/internal/farm/trust/token"
 )
 
-// trustFarm is a testFarm with certificates and tokens. It uses the first member's trust state.
+// trustFarm extends testFarm with the certificate and token methods. FarmCA returns the first member's CA.
 type trustFarm struct {
 	*testFarm
 	secret token.Secret
-	err    error         // returned by Secret and by all changes
+	err    error         // error returned by Secret, FarmCA and the Revoke methods
 	delay  time.Duration // how long a change takes
 
 	mu    sync.Mutex
-	calls []string // the changes that were made
+	calls []string // log of the revocations that the backend was asked to make
 }
 
 // secret is a fake agent token.
@@ -105,7 +105,7 @@ func TestTokenCreateAndRevoke(t *testing.T) {
 	}
 }
 
-// Revoking a server or an unlisted node requires force. A malformed node ID is rejected even with force.
+// Revoking a server or an unknown node requires the force option. A malformed node ID is always rejected.
 func TestRevokeNodeValidatesTarget(t *testing.T) {
 	unlisted := strings.Repeat("a", 26)
 	for _, row := range []struct {
@@ -129,7 +129,7 @@ func TestRevokeNodeValidatesTarget(t *testing.T) {
 		r, err := socketClient(t, withAgents{f}).RevokeNode(t.Context(), row.node, row.force)
 		if row.wantErr != "" {
 			if !strings.Contains(fmt.Sprint(err), row.wantErr) || len(f.calls) > 0 {
-				t.Errorf("RevokeNode(%s, %v) = %v with backend calls %v; want error %q and no calls",
+				t.Errorf("RevokeNode(%s, force=%v) = %v with backend calls %v; want error %q and no calls",
 					row.node, row.force, err, f.calls, row.wantErr)
 			}
 			continue
@@ -137,13 +137,13 @@ func TestRevokeNodeValidatesTarget(t *testing.T) {
 
 		if err != nil || r.UnrevokedTokenID != row.unrevokedToken ||
 			!slices.Equal(f.calls, []string{"revoke " + row.id}) {
-			t.Errorf("RevokeNode(%s, %v) = %+v, %v with backend calls %v; want %+v",
+			t.Errorf("RevokeNode(%s, force=%v) = %+v, %v with backend calls %v; want one revocation that matches %+v",
 				row.node, row.force, r, err, f.calls, row)
 		}
 	}
 }
 
-func TestInvalidTrustRequestsChangeNothing(t *testing.T) {
+func TestInvalidTokenAndRevokeRequestsChangeNothing(t *testing.T) {
 	f := newTrustFarm()
 	h := socketHandler(f)
 
@@ -333,7 +333,7 @@ func TestAdminTokenFailuresAreRateLimited(t *testing.T) {
 			codes[(<-responses).Code]++
 		}
 		if took := time.Since(start); took != 8*time.Second || codes[401] != 8 || codes[429] != 92 {
-			t.Errorf("status counts for 100 concurrent requests = %v after %v; want map[401:8 429:92] after 8s",
+			t.Errorf("responses by status code = %v after %v; want 8 with status 401 and 92 with status 429 after 8s",
 				codes, took)
 		}
 
@@ -361,8 +361,8 @@ func TestValidateRejectsWeakAdminTokens(t *testing.T) {
 	}
 }
 
-// FuzzStatusOfAMember checks that an agent that reports an arbitrary status can neither break the farm's status nor
-// alter its list of revoked nodes.
+// FuzzStatusOfAMember makes one member report an arbitrary status. The farm status must still encode as JSON, and its
+// list of revoked nodes must not change.
 func FuzzStatusOfAMember(f *testing.F) {
 	localTrust := adminapi.NodeTrust{CA: "ab", Revoked: []string{"stolen"}}
 	seed, err := json.Marshal(adminapi.NodeStatus{
@@ -386,7 +386,8 @@ func FuzzStatusOfAMember(f *testing.F) {
 			t.Fatal(err)
 		}
 		if _, err := json.Marshal(s); err != nil || !slices.Equal(s.Trust.Revoked, localTrust.Revoked) {
-			t.Errorf("farm trust state = %+v, Marshal error = %v; want %+v, nil", s.Trust, err, localTrust)
+			t.Errorf("farm trust state = %+v (JSON encoding error: %v); want %+v and no error",
+				s.Trust, err, localTrust)
 		}
 	})
 }

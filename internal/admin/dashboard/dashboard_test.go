@@ -22,8 +22,8 @@ import (
 
 const token, local = "0123456789abcdef", "127.0.0.1:1"
 
-// farm is a fake farm with two pinned images. One of them is private and also appears in a keep rule and a block.
-// The fake counts calls to List.
+// farm is a fake backend that counts calls to List. It lists one public and one private image, both pinned. The private
+// image's name also appears in the KeepRules and Blocks fields of the result.
 type farm struct {
 	adminserver.Farm
 	listCalls atomic.Int64
@@ -74,7 +74,7 @@ func serve(f *farm, lifetime time.Duration) http.Handler {
 	return api
 }
 
-// events requests the event stream for the private image and returns the response when the stream ends.
+// events requests the event stream for the private image team/secret and returns the response when the stream ends.
 func events(api http.Handler, from, authorization string) *httptest.ResponseRecorder {
 	w := httptest.NewRecorder()
 	r := httptest.NewRequest(http.MethodGet,
@@ -85,7 +85,7 @@ func events(api http.Handler, from, authorization string) *httptest.ResponseReco
 	return w
 }
 
-func TestEventsOmitUnauthorizedImages(t *testing.T) {
+func TestEventStreamOmitsUnauthorizedImages(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		api := serve(&farm{}, time.Second)
 
@@ -104,7 +104,8 @@ func TestEventsOmitUnauthorizedImages(t *testing.T) {
 				w := events(api, c.from, c.authorization)
 				if body := w.Body.String(); w.Code != c.status ||
 					strings.Count(body, "team/open") != c.open || strings.Count(body, "team/secret") != c.secret {
-					t.Errorf("GET /v1/events = %d %s; want the status and image counts in %+v", w.Code, body, c)
+					t.Errorf("GET /v1/events = %d %s; want the status code and image name counts of test case %+v",
+						w.Code, body, c)
 				}
 			})
 			synctest.Wait()
@@ -113,7 +114,7 @@ func TestEventsOmitUnauthorizedImages(t *testing.T) {
 	})
 }
 
-func TestEventsLimitClientsAndShareQueries(t *testing.T) {
+func TestEventStreamLimitsClientsAndSharesResults(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := &farm{}
 		api := serve(f, 25*time.Second)
@@ -125,7 +126,7 @@ func TestEventsLimitClientsAndShareQueries(t *testing.T) {
 		synctest.Wait()
 
 		if w := events(api, local, ""); w.Code != http.StatusServiceUnavailable {
-			t.Errorf("client 33 got status %d; want 503", w.Code)
+			t.Errorf("request beyond the limit of 32 clients got status %d; want 503", w.Code)
 		}
 
 		clients.Wait()
@@ -135,7 +136,7 @@ func TestEventsLimitClientsAndShareQueries(t *testing.T) {
 	})
 }
 
-func TestEventsShareQueriesAfterDisconnect(t *testing.T) {
+func TestEventStreamReusesResultsAfterClientDisconnects(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := &farm{}
 		api := serve(f, time.Second)

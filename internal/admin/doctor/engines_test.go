@@ -13,19 +13,20 @@ import (
 )
 
 // If a registry is unreachable and the engine's settings are outdated, the hint starts with the setup command.
-func TestCheckUnreachableAdvisesSetupFirst(t *testing.T) {
+func TestDoctorSuggestsSetupForUnreachableRegistry(t *testing.T) {
 	unreachable := []engineconfig.UnreachableUpstream{{Registry: "quay.io", Fix: "add ca_file", NeedsSetup: true}}
 	docker := engineconfig.Engine{Name: "docker"}
 
 	got := checkUnreachable(docker, engineconfig.Mirror{Builtin: []string{"quay.io"}}, unreachable)[0]
 	if got.Level != Failed || !strings.HasPrefix(got.Hint, "run sudo p2pctl setup docker") {
-		t.Errorf("checkUnreachable = %+v; want a failure that advises setup first", got)
+		t.Errorf("result for an unreachable registry = %+v; want a failure whose hint starts with the setup command",
+			got)
 	}
 }
 
-// An aliased registry causes a warning only if the engine has images under the upstream's name. Otherwise, it causes
-// a notice.
-func TestCheckRegistriesWarnsIfAliasInUse(t *testing.T) {
+// If a registry name is an alias for another address, doctor reports a warning when the container engine has images
+// under that name, and only a notice otherwise.
+func TestDoctorWarnsIfImagesUseRegistryAlias(t *testing.T) {
 	m := engineconfig.Mirror{
 		Address:   "127.0.0.1:5000",
 		Upstreams: []string{"own.example"},
@@ -50,8 +51,9 @@ func TestCheckRegistriesWarnsIfAliasInUse(t *testing.T) {
 	}
 }
 
-// In Kubernetes, the existing mirror may be Spegel, so the hint must not suggest using it as an upstream URL.
-func TestCheckEnginesInPodPointsToGuide(t *testing.T) {
+// In Kubernetes, the hint must link to the guide instead of suggesting an existing mirror as an upstream, because that
+// mirror may be another peer-to-peer cache such as Spegel.
+func TestDoctorInPodLinksToKubernetesGuide(t *testing.T) {
 	existing := httptest.NewServer(http.NotFoundHandler())
 	defer existing.Close()
 	node := httptest.NewServer(http.NotFoundHandler())
@@ -72,7 +74,8 @@ func TestCheckEnginesInPodPointsToGuide(t *testing.T) {
 
 		got := fmt.Sprint(checkEngines(t.Context(), []engineconfig.Engine{engineconfig.HostsDir(dir, "")}, m))
 		if !strings.Contains(got, "kubernetes.md#") || strings.Contains(got, "p2pd.yaml") {
-			t.Errorf("checkEngines with problem %q = %s; want a link to the guide instead of p2pd.yaml", problem, got)
+			t.Errorf("results with upstream error %q = %s; want a link to kubernetes.md and no mention of p2pd.yaml",
+				problem, got)
 		}
 	}
 }

@@ -10,7 +10,7 @@ import (
 )
 
 // Each fault must affect only the related checks, and every reported problem must have a hint.
-func TestFarmReportsEachFaultWithHint(t *testing.T) {
+func TestDoctorReportsEachFaultWithHint(t *testing.T) {
 	var (
 		n adminapi.NodeStatus
 		p adminapi.Probes
@@ -60,7 +60,7 @@ func TestFarmReportsEachFaultWithHint(t *testing.T) {
 				got = append(got, r.Check+" "+string(r.Level))
 			}
 			if (r.Hint == "") != (r.Level == doctor.OK) {
-				t.Errorf("Farm() includes %+v; want a hint if and only if the level is not OK", r)
+				t.Errorf("doctor reported %+v; want a hint if and only if the level is not OK", r)
 			}
 		}
 
@@ -70,7 +70,7 @@ func TestFarmReportsEachFaultWithHint(t *testing.T) {
 	}
 }
 
-func TestFarmHintsIdentifyCause(t *testing.T) {
+func TestDoctorHintsIdentifyLikelyCause(t *testing.T) {
 	var n adminapi.NodeStatus
 	n.Addresses.Peer = "127.0.0.1:5947"
 	n.Upstream.Upstreams = map[string]adminapi.UpstreamStats{"blobs.test": {Problem: "requests for blobs fail"}}
@@ -101,12 +101,12 @@ func TestFarmHintsIdentifyCause(t *testing.T) {
 	}
 }
 
-func TestFarmWarnsOfNoSpaceForPushes(t *testing.T) {
+func TestDoctorWarnsIfDiskIsTooFullForPushes(t *testing.T) {
 	n := adminapi.NodeStatus{Hosted: &adminapi.Hosted{NoSpace: true}}
 	for _, r := range doctor.Farm(n, adminapi.Probes{}, adminapi.CatalogStatus{}) {
 		if r.Check == "disk" && r.Level == doctor.Warning && strings.Contains(r.Hint, "hosted.min_free") {
 			return
 		}
 	}
-	t.Error("Farm() returned no disk warning that mentions hosted.min_free")
+	t.Error("doctor reported no disk warning that mentions hosted.min_free")
 }

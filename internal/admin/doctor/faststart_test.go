@@ -10,7 +10,7 @@ import (
 	"github.com/pullonce/pullonce/internal/imageapi"
 )
 
-func TestCheckFastStartInPodUsesEngineStatus(t *testing.T) {
+func TestDoctorInPodReportsFastStartStatus(t *testing.T) {
 	pod := []engineconfig.Engine{engineconfig.HostsDir(t.TempDir(), "")}
 	if got := checkFastStart(t.Context(), pod, imageapi.EngineStatus{}); len(got) > 0 {
 		t.Errorf("checkFastStart() with fast start off = %v; want no results", got)
@@ -30,7 +30,7 @@ func TestCheckFastStartInPodUsesEngineStatus(t *testing.T) {
 	}
 }
 
-func TestCheckIDMapsWarnsOnOldKernel(t *testing.T) {
+func TestDoctorWarnsIfKernelLacksIDMappedMounts(t *testing.T) {
 	root := t.TempDir()
 	dir := filepath.Join(root, "proc/sys/kernel")
 	if err := os.MkdirAll(dir, 0o755); err != nil {
@@ -54,8 +54,8 @@ func TestCheckIDMapsWarnsOnOldKernel(t *testing.T) {
 	}
 }
 
-func TestCheckFastStartOffIsNotice(t *testing.T) {
-	t.Setenv("PATH", t.TempDir()) // every engine command fails
+func TestDoctorReportsDisabledFastStartAsNotice(t *testing.T) {
+	t.Setenv("PATH", t.TempDir()) // hide docker and the other container engines
 
 	results := checkFastStart(t.Context(), engineconfig.Engines(), imageapi.EngineStatus{})
 

@@ -16,7 +16,7 @@ func adviceInPod(kind string) string {
 }
 
 // Losing quorum does not destroy the catalog, so the advice must not suggest starting with an empty catalog.
-func TestPodAdviceKeepsCatalogWithoutQuorum(t *testing.T) {
+func TestAdviceInPodDoesNotSuggestEmptyingCatalog(t *testing.T) {
 	for _, kind := range []string{adminapi.WarnCatalog, adminapi.WarnQuorum} {
 		if got := adviceInPod(kind); strings.Contains(got, "--empty") {
 			t.Errorf("advice for %s = %q; want no mention of --empty", kind, got)
@@ -24,7 +24,7 @@ func TestPodAdviceKeepsCatalogWithoutQuorum(t *testing.T) {
 	}
 }
 
-func TestPodAdviceRecoversServersBeforeRestore(t *testing.T) {
+func TestAdviceInPodSuggestsRestoreAsLastResort(t *testing.T) {
 	catalogAdviceInPod := func(state string) string {
 		var s adminapi.CatalogStatus
 		s.State = state
@@ -43,14 +43,14 @@ func TestPodAdviceRecoversServersBeforeRestore(t *testing.T) {
 	}
 }
 
-func TestPodAdviceKeepsImagesPrivate(t *testing.T) {
+func TestAdviceInPodSuggestsImagePullSecrets(t *testing.T) {
 	got := adviceInPod(adminapi.WarnPrivate)
 	if !strings.Contains(got, "imagePullSecrets") || strings.Contains(got, "shared") {
 		t.Errorf("advice = %q; want it to mention imagePullSecrets and not the shared setting", got)
 	}
 }
 
-func TestPodAdviceOmitsHostInstructions(t *testing.T) {
+func TestAdviceInPodOmitsHostOnlyInstructions(t *testing.T) {
 	all := append(slices.Collect(maps.Values(upstreamAdvice)), credentialsAdvice)
 	for _, kind := range warningKinds {
 		all = append(all, kind.advice)

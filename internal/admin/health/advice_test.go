@@ -92,7 +92,7 @@ func TestSummaryReportsJoiningNode(t *testing.T) {
 	})
 }
 
-func TestAdviceIncludesHostToRemove(t *testing.T) {
+func TestAdviceShowsHowToRemoveUnreachableHost(t *testing.T) {
 	s := assess(testMember{id: "a"}, testMember{id: "b", err: syscall.ECONNREFUSED})
 
 	if got, want := s.Warnings[0].Advice, "`p2pctl node rm b`"; !strings.Contains(got, want) {
@@ -100,7 +100,7 @@ func TestAdviceIncludesHostToRemove(t *testing.T) {
 	}
 }
 
-func TestAdviceUsesIDForAmbiguousName(t *testing.T) {
+func TestAdviceUsesNodeIDIfHostNameIsAmbiguous(t *testing.T) {
 	s := assess(testMember{id: "id-1", name: "web"}, testMember{id: "id-2", name: "web", err: syscall.ECONNREFUSED})
 
 	if got, want := s.Warnings[0].Advice, "`p2pctl node rm id-2`"; !strings.Contains(got, want) {

@@ -21,8 +21,8 @@ type testMember struct {
 	node  adminapi.NodeStatus
 }
 
-// assess returns the assessed status of a farm with the given members, which must be sorted by ID. The first member
-// is the node that collects the status.
+// assess builds a farm status from members, which must be sorted by ID, and runs AssessFarm on it. The first member is
+// the local node.
 func assess(members ...testMember) *adminapi.FarmStatus {
 	s := &adminapi.FarmStatus{CollectedAt: time.Now(), Self: members[0].id}
 	for _, m := range members {
@@ -52,12 +52,12 @@ func sameWarnings(got, want []adminapi.Warning) bool {
 	})
 }
 
-func TestAssessReportsAlarmsAndRingMismatch(t *testing.T) {
+func TestAssessFarmReportsAlarmsAndHashRingMismatch(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		members := []testMember{{id: "a"}, {id: "b"}, {id: "c"}, {id: "d"}}
 		members[0].node.Ring.Hash = "00000000000000bb"
 		members[1].node.Store.Alarm = "disk full"
-		members[1].node.Alarms = []string{"disk full"} // this duplicate must not cause a second warning
+		members[1].node.Alarms = []string{"disk full"} // repeating the store's alarm must not cause a second warning
 		members[2].node.Alarms = []string{"clock is off"}
 		members[3].node.RingDisagreements = []string{"a"}
 
@@ -76,29 +76,29 @@ func TestAssessReportsAlarmsAndRingMismatch(t *testing.T) {
 			t.Errorf("warnings are\n%v\nwant\n%v", s.Warnings, want)
 		}
 		if !s.Degraded || s.Ring.Agree || s.Ring.Hash != "00000000000000aa" {
-			t.Errorf("degraded = %v, ring = %+v; want true and the majority's ring hash with Agree = false",
+			t.Errorf("degraded = %v, ring = %+v; want a degraded farm, the majority's ring hash and Agree = false",
 				s.Degraded, s.Ring)
 		}
 	})
 }
 
 // Hash rings differ briefly after a restart. This causes no warning unless a member reports a lasting disagreement.
-func TestAssessIgnoresBriefRingMismatch(t *testing.T) {
+func TestAssessFarmIgnoresBriefHashRingMismatch(t *testing.T) {
 	members := []testMember{{id: "a"}, {id: "b"}, {id: "c"}}
 	members[1].node.Ring.Hash = "00000000000000bb"
 	if s := assess(members...); s.Degraded || len(s.Warnings) > 0 {
-		t.Errorf("degraded = %v, warnings = %v; want false and no warnings", s.Degraded, s.Warnings)
+		t.Errorf("degraded = %v, warnings = %v; want a healthy farm without warnings", s.Degraded, s.Warnings)
 	}
 }
 
-func TestAssessPrefersLocalRingOnTie(t *testing.T) {
+func TestAssessFarmPrefersLocalHashRingOnTie(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		for range 20 { // repeat because map iteration order is random
 			members := []testMember{{id: "a"}, {id: "b"}}
 			members[0].node.Ring.Hash = "00000000000000ff"
 			s := assess(members...)
 			if s.Ring.Hash != "00000000000000ff" || s.Ring.Agree {
-				t.Fatalf("ring = %+v; want the hash from node a with Agree = false", s.Ring)
+				t.Fatalf("ring = %+v; want the local node's ring hash and Agree = false", s.Ring)
 			}
 		}
 	})

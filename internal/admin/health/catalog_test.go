@@ -7,7 +7,7 @@ import (
 	"github.com/pullonce/pullonce/internal/admin/adminapi"
 )
 
-// catalogMember returns a member that has been running for up seconds and reports the given catalog and hosted status.
+// catalogMember returns a member that reports the given uptime (in seconds), catalog state and hosted image statistics.
 func catalogMember(id string, up int64, c adminapi.NodeCatalog, h adminapi.Hosted) testMember {
 	return testMember{id: id, node: adminapi.NodeStatus{UptimeSeconds: up, Catalog: &c, Hosted: &h}}
 }
@@ -56,7 +56,7 @@ func TestFarmStatusSummarizesHostedContent(t *testing.T) {
 }
 
 // Members that report the same problem with the catalog or with hosted images share a single warning.
-func TestAssessMergesCatalogWarnings(t *testing.T) {
+func TestAssessFarmMergesIdenticalCatalogWarnings(t *testing.T) {
 	voter := adminapi.NodeCatalog{State: adminapi.CatalogVoter, ID: "x", Leader: "a"}
 	lost := adminapi.NodeCatalog{State: adminapi.CatalogNoQuorum, ID: "x", Problem: "disk full"}
 	waiting := adminapi.NodeCatalog{State: adminapi.CatalogWaiting}

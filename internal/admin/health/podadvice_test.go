@@ -27,7 +27,7 @@ func TestStatusAdvisesKubectlInPod(t *testing.T) {
 }
 
 // Advice for pods must not mention systemd commands. The test scans the source files so that it covers new advice too.
-func TestPodAdviceReplacesSystemdCommands(t *testing.T) {
+func TestAdviceInPodOmitsSystemdCommands(t *testing.T) {
 	systemd := regexp.MustCompile(`"[^"\n]*(systemctl|journalctl)[^"\n]*"`)
 	files, _ := filepath.Glob("../*/*.go")
 	config, _ := filepath.Glob("../../config/*.go")
@@ -55,9 +55,9 @@ func TestPodAdviceReplacesSystemdCommands(t *testing.T) {
 	}
 }
 
-// The phrases that podWording replaces come from several packages. If one were reworded, pods would silently get the
-// advice that is meant for hosts.
-func TestPodAdvicePhrasesExistInSource(t *testing.T) {
+// Every phrase that podadvice.go rewrites for Kubernetes must still occur in the source code. Otherwise, rewording a
+// message would silently disable its Kubernetes version.
+func TestPhrasesRewrittenForPodsExistInSource(t *testing.T) {
 	table, err := os.ReadFile("podadvice.go")
 	if err != nil {
 		t.Fatal(err)
@@ -86,22 +86,23 @@ func TestPodAdvicePhrasesExistInSource(t *testing.T) {
 		}
 	}
 
-	// A replacement may start on the line after its phrase. The pattern consumes that line too, so that the replacement
-	// is not mistaken for another phrase.
+	// Extract the first string of each (phrase, replacement) pair. The pattern matches both strings, so that a
+	// replacement on its own line is not mistaken for a phrase.
 	rows := regexp.MustCompile(`(?m)^\t"([^"]+)",\s+".*`).FindAllStringSubmatch(string(table), -1)
 	if len(rows) == 0 {
 		t.Fatal("found no phrases to replace in podadvice.go")
 	}
 
 	for _, row := range rows {
-		phrase := strings.TrimSuffix(row[1], "containerd") // doctor appends the engine's name
+		phrase := strings.TrimSuffix(row[1], "containerd") // p2pctl doctor appends the engine name at run time
 		if !strings.Contains(sources.String(), phrase) {
-			t.Errorf("no message contains %q; update podWording", row[1])
+			t.Errorf("phrase %q no longer occurs in the source code; update the podWording table in podadvice.go",
+				row[1])
 		}
 	}
 }
 
-func TestPodAdviceMentionsCABundleConfigMap(t *testing.T) {
+func TestAdviceInPodMentionsCABundleConfigMap(t *testing.T) {
 	for _, text := range []string{
 		"check DNS and the upstream's url, proxy and ca_file settings", "set the registry's ca_file",
 	} {
@@ -111,7 +112,7 @@ func TestPodAdviceMentionsCABundleConfigMap(t *testing.T) {
 	}
 }
 
-func TestPodAdviceOmitsLoweringMinFree(t *testing.T) {
+func TestAdviceInPodDoesNotSuggestLowerFreeSpaceLimit(t *testing.T) {
 	low := adminapi.Store{DiskBytes: 100 << 30, FreeBytes: 14 << 30, MinFreeBytes: 20 << 30, BudgetBytes: 2 << 30}
 	for inPod, want := range map[bool]string{
 		false: "free disk space on that host, or lower cache.min_free.",

@@ -92,7 +92,7 @@ func TestTotalsIgnoreMemberOrder(t *testing.T) {
 
 // A member must not be able to hide under-replicated blobs by reporting a negative or huge count. Without the warning,
 // an operator might shut down the host that has the last replica.
-func TestFalseReportCannotHideMissingReplicas(t *testing.T) {
+func TestMaliciousMemberCannotHideMissingReplicas(t *testing.T) {
 	for _, falseCount := range []int{-2, math.MaxInt} {
 		s := assess(
 			testMember{id: "a", node: adminapi.NodeStatus{
@@ -103,7 +103,8 @@ func TestFalseReportCannotHideMissingReplicas(t *testing.T) {
 			}},
 		)
 		if !s.Degraded || s.Hosted.UnderreplicatedBlobs < 2 {
-			t.Errorf("with false count %d: summary = %q, UnderreplicatedBlobs = %d; want degraded and at least 2",
+			t.Errorf("after a malicious member reported %d under-replicated blobs, summary = %q and farm total = %d; "+
+				"want a degraded farm and a total of at least 2",
 				falseCount, s.Summary, s.Hosted.UnderreplicatedBlobs)
 		}
 	}

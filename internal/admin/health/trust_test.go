@@ -15,7 +15,8 @@ func withRevocations(id string, revoked ...string) testMember {
 func TestTrustStatusComesFromLocalNode(t *testing.T) {
 	s := assess(withRevocations("a", "r"), withRevocations("b", "r", "s"))
 	if s.Trust == nil || s.Trust.CA != "ab" || !slices.Equal(s.Trust.Revoked, []string{"r"}) || len(s.Warnings) > 0 {
-		t.Errorf("trust = %+v, warnings = %v; want the trust state of node a and no warnings", s.Trust, s.Warnings)
+		t.Errorf("trust state = %+v, warnings = %v; want the local node's trust state and no warnings",
+			s.Trust, s.Warnings)
 	}
 
 	if s := assess(testMember{id: "a"}); s.Trust != nil {
@@ -23,10 +24,11 @@ func TestTrustStatusComesFromLocalNode(t *testing.T) {
 	}
 }
 
-func TestMissingRevocationDoesNotDegradeFarm(t *testing.T) {
+func TestUndeliveredRevocationOnlyCausesWarning(t *testing.T) {
 	s := assess(withRevocations("a", "r"), withRevocations("b"))
 	if s.Degraded || len(s.Warnings) != 1 {
-		t.Fatalf("degraded = %v, warnings = %v; want false and one warning", s.Degraded, s.Warnings)
+		t.Fatalf("degraded = %v, warnings = %v; want one warning that does not mark the farm as degraded",
+			s.Degraded, s.Warnings)
 	}
 	if w := s.Warnings[0]; w.Member != "b" || !strings.HasPrefix(w.Text, "the node has received only 0 of 1") {
 		t.Errorf("warning = %+v; want it to report that node b has received 0 of 1 revocations", w)

@@ -11,9 +11,9 @@ import (
 // down is the status of an upstream that a member has repeatedly failed to reach.
 var down = adminapi.UpstreamStats{Requests: 9, Problem: "no route", Cause: adminapi.CauseConnection, Repeated: true}
 
-// A malicious member can cause an upstream outage, during which tags resolve to stale digests. It must not be able to
-// hide the outage by claiming that it can reach the upstream.
-func TestFalseReportCannotHideUpstreamOutage(t *testing.T) {
+// A malicious member must not be able to hide an upstream outage by claiming that it can reach the upstream. Operators
+// need the warning because tags resolve to stale digests during an outage.
+func TestMaliciousMemberCannotHideUpstreamOutage(t *testing.T) {
 	nodeStatus := func(id string, stats adminapi.UpstreamStats) adminapi.NodeStatus {
 		return adminapi.NodeStatus{
 			Trust:    adminapi.NodeTrust{Server: id == "a"},
@@ -31,7 +31,7 @@ func TestFalseReportCannotHideUpstreamOutage(t *testing.T) {
 }
 
 // An upstream failure degrades the farm only if no member has reached the upstream.
-func TestAssessReportsUnreachableUpstream(t *testing.T) {
+func TestAssessFarmReportsUnreachableUpstream(t *testing.T) {
 	for _, test := range []struct {
 		name     string
 		reports  []adminapi.UpstreamStats // one report per member

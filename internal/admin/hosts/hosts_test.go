@@ -21,7 +21,7 @@ import (
 	"github.com/pullonce/pullonce/internal/farm/member"
 )
 
-// farm fakes gossip and the catalog for a server with ID "s" and an agent with ID "a".
+// farm is a fake member list and catalog, shared by a server with ID "s" and an agent with ID "a".
 type farm struct {
 	server, agent *hosts.Keeper
 
@@ -72,7 +72,7 @@ func (f *farm) locked(change func()) {
 	change()
 }
 
-// set changes a host's gossip state and waits for the leader to react. An empty state removes the host from gossip.
+// set changes a host's state in the member list and waits for the server to react. An empty state removes the host.
 func (f *farm) set(id, name string, state member.State) {
 	f.locked(func() {
 		f.members[id] = member.Member{ID: id, Name: name, State: state, GoneSince: time.Now()}
@@ -150,7 +150,7 @@ func (f *farm) wantMissing(t *testing.T, want ...string) {
 		}
 		slices.Sort(names)
 		if err != nil || !slices.Equal(names, want) {
-			t.Errorf("Missing() = %v, %v; want %v", names, err, want)
+			t.Errorf("missing hosts = %v (error: %v); want %v", names, err, want)
 		}
 	}
 }
@@ -181,7 +181,7 @@ func TestMissingHostExpires(t *testing.T) {
 }
 
 // A host that does not restart after a power failure is reported as missing even if the catalog has no quorum.
-func TestMissingHostListedWithoutQuorum(t *testing.T) {
+func TestMissingHostIsListedEvenWithoutQuorum(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newFarm(t, time.Hour)
 		f.set("1", "web", member.Active)
@@ -199,7 +199,7 @@ func TestMissingHostListedWithoutQuorum(t *testing.T) {
 }
 
 // Drained, replaced and revoked hosts will not return, so they are forgotten immediately.
-func TestMissingOmitsRetiredHosts(t *testing.T) {
+func TestRetiredHostsAreNotListedAsMissing(t *testing.T) {
 	for name, event := range map[string]func(*farm){
 		"drained":  func(f *farm) { f.set("1", "web", member.Left) },
 		"replaced": func(f *farm) { f.set("1", "web", member.Gone); f.set("2", "web", member.Active) },
@@ -218,7 +218,7 @@ func TestMissingOmitsRetiredHosts(t *testing.T) {
 
 				event(f)
 				if f.state("1") == member.Gone {
-					t.Error("host state = gone; want the host to be removed from the ring")
+					t.Error("retired host is still a member with state Gone; want it removed")
 				}
 
 				f.set("1", "web", "")
@@ -228,8 +228,8 @@ func TestMissingOmitsRetiredHosts(t *testing.T) {
 	}
 }
 
-// A long-running host with the same name is not a replacement for a host that goes missing.
-func TestMissingListsHostWithDuplicateName(t *testing.T) {
+// A failed host is reported as missing even if another host has long been running under the same name.
+func TestMissingHostIsListedDespiteDuplicateName(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newFarm(t, 72*time.Hour)
 		f.set("1", "localhost", member.Active)
@@ -269,19 +269,19 @@ func TestRemoveAcceptsOnlyStoppedHosts(t *testing.T) {
 		time.Sleep(time.Minute)
 		f.wantMissing(t)
 		if got := f.state("2"); got != member.Left {
-			t.Errorf("state after Remove = %s; want left", got)
+			t.Errorf("host state after Remove = %s; want member.Left", got)
 		}
 	})
 }
 
-func TestMissingFailsWithoutServer(t *testing.T) {
+func TestListingMissingHostsFailsWithoutServer(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newFarm(t, time.Hour)
 		f.set("s", "server", "")
 
 		const want = "no server is running"
 		if _, err := f.agent.Missing(t.Context()); err == nil || !strings.Contains(err.Error(), want) {
-			t.Errorf("Missing() without a server = %v; want an error containing %q", err, want)
+			t.Errorf("listing missing hosts without a server returned %v; want an error containing %q", err, want)
 		}
 	})
 }

@@ -31,7 +31,7 @@ func scrape(t *testing.T, status adminapi.NodeStatus) string {
 	return w.Body.String()
 }
 
-func TestCollectOmitsFarmWideWarnings(t *testing.T) {
+func TestMetricsOmitFarmWideWarnings(t *testing.T) {
 	metrics := scrape(t, adminapi.NodeStatus{})
 
 	for kind, want := range map[string]bool{
@@ -43,16 +43,16 @@ func TestCollectOmitsFarmWideWarnings(t *testing.T) {
 	} {
 		series := `p2pd_warnings{kind="` + kind + `"}`
 		if got := strings.Contains(metrics, series); got != want {
-			t.Errorf("%s exported = %v; want %v", series, got, want)
+			t.Errorf("metrics include series %s = %v; want %v", series, got, want)
 		}
 	}
 }
 
-func TestCollectReportsBuildInfo(t *testing.T) {
+func TestMetricsIncludeBuildInfo(t *testing.T) {
 	metrics := scrape(t, adminapi.NodeStatus{Version: "v1.2.3"})
 
 	want := `p2pd_build_info{goversion="` + runtime.Version() + `",version="v1.2.3"} 1`
 	if !strings.Contains(metrics, want) {
-		t.Errorf("metrics = %s; want %s", metrics, want)
+		t.Errorf("metrics = %s; want them to contain %s", metrics, want)
 	}
 }

@@ -82,8 +82,8 @@ func TestMonitorRecordsWarningStartTime(t *testing.T) {
 	})
 }
 
-// The farm's savings still include members that have disappeared, unless they were revoked.
-func TestSavingsExcludeOnlyRevokedMembers(t *testing.T) {
+// The farm's bandwidth savings still include members that have disappeared, unless those members were revoked.
+func TestBandwidthSavingsExcludeOnlyRevokedMembers(t *testing.T) {
 	m := newMonitor(filepath.Join(t.TempDir(), "f"), &adminapi.NodeStatus{})
 	report := func(id string, served int64) adminapi.MemberStatus {
 		savings := adminapi.Savings{Total: adminapi.Traffic{ServedBytes: served}}

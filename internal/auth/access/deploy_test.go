@@ -37,7 +37,8 @@ func TestDeployRuleMatchesFullRepositoryName(t *testing.T) {
 		d, err := p.Deployer(t.Context(), auth.Caller{Authorization: basic(c.user, c.user[:1])}, true)
 		repo := oci.Repository{Upstream: c.upstream, Path: c.path}
 		if err != nil || d.User != c.user || d.May(repo) != c.want {
-			t.Errorf("Deployer(%s) = %q, %v, and May(%s) = %t; want %t", c.user, d.User, err, repo, d.May(repo), c.want)
+			t.Errorf("user %s authenticated as %q (error: %v), and permission to deploy %s = %t; want %t",
+				c.user, d.User, err, repo, d.May(repo), c.want)
 		}
 	}
 }
@@ -64,11 +65,13 @@ func TestDeployRuleCombinesWithReadAndWrite(t *testing.T) {
 
 	d, err := p.Deployer(t.Context(), ci, true)
 	if repo := (oci.Repository{Upstream: "farm.internal", Path: "team/app"}); err != nil || !d.May(repo) {
-		t.Errorf("Deployer(ci) = %v, and May(%s) = %t; want true", err, repo, d.May(repo))
+		t.Errorf("authenticating user ci returned error %v, and permission to deploy %s = %t; want no error and true",
+			err, repo, d.May(repo))
 	}
 }
 
-// Stored access rules can be invalid after an old backup is restored or hosted.prefix is changed.
+// Access is denied if the stored rules are invalid, for example after restoring an old backup or changing
+// hosted.prefix.
 func TestInvalidStoredRulesDenyAccess(t *testing.T) {
 	p := newFarm(t, `rules: [{match: team/*, who: ci, allow: read}]`, htpasswd(t, "ci", "c")).voter()
 
@@ -95,12 +98,13 @@ func TestDeployDeniedByDefault(t *testing.T) {
 		p := newFarm(t, c.rules, htpasswd(t, "ci", "c")).voter()
 		_, err := p.Deployer(t.Context(), auth.Caller{Authorization: c.creds, Local: true}, false)
 		if !errors.Is(err, c.want) {
-			t.Errorf("Deployer(%q) with rules %q = %v; want %v", string(c.creds), c.rules, err, c.want)
+			t.Errorf("authorizing a deployment with credentials %q and rules %q returned %v; want %v",
+				string(c.creds), c.rules, err, c.want)
 		}
 	}
 }
 
-func TestDeployerDelaysWrongPasswords(t *testing.T) {
+func TestDeployLoginIsDelayedAfterWrongPasswords(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		p := newFarm(t, deployRules, htpasswd(t, "ci", "c")).voter()
 
@@ -108,7 +112,7 @@ func TestDeployerDelaysWrongPasswords(t *testing.T) {
 		for guess := range strings.FieldsSeq("d e f g h i") {
 			_, err := p.Deployer(t.Context(), auth.Caller{Authorization: basic("ci", guess)}, true)
 			if !errors.Is(err, oci.ErrUnauthorized) {
-				t.Fatalf("Deployer() with a wrong password = %v; want ErrUnauthorized", err)
+				t.Fatalf("authorizing a deployment with a wrong password returned %v; want ErrUnauthorized", err)
 			}
 		}
 
@@ -118,7 +122,7 @@ func TestDeployerDelaysWrongPasswords(t *testing.T) {
 	})
 }
 
-func TestCheckRightsRejectsUnenforceableRules(t *testing.T) {
+func TestAccessConfigRejectsUnenforceableRules(t *testing.T) {
 	for rule, want := range map[string]string{
 		"{match: docker.io/team/*, who: ci, allow: [read, deploy]}": "only the deploy permission can be granted " +
 			"outside farm.internal/",

@@ -95,7 +95,7 @@ func TestParseHtpasswdReportsInvalidLines(t *testing.T) {
 	}
 }
 
-func TestVoterAppliesUserChangesImmediately(t *testing.T) {
+func TestUserChangesApplyImmediatelyOnCatalogVoter(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) { // virtual time skips the delay after failed logins
 		f := newFarm(t, access.DefaultRights, htpasswd(t, "alice", "old"))
 		p := f.voter()
@@ -120,9 +120,9 @@ func TestVoterAppliesUserChangesImmediately(t *testing.T) {
 	})
 }
 
-// A voter that has just started has a stale replica until the leader contacts it. The voter must not conclude that the
-// farm has no access rules.
-func TestVoterWithStaleReplicaEnforcesRules(t *testing.T) {
+// A server must enforce the access rules even if its catalog replica does not contain them yet, as can happen just
+// after startup.
+func TestRulesAreEnforcedDespiteStaleCatalogReplica(t *testing.T) {
 	f := newFarm(t, access.DefaultRights, htpasswd(t, "alice", "a"))
 	f.lagging = true
 	p := f.voter()
@@ -234,7 +234,7 @@ func cpuTime(t *testing.T) time.Duration {
 }
 
 // Timing must not reveal whether a user exists. The test uses a bcrypt cost at which hashing dominates the CPU time.
-func TestGrantTimingDoesNotRevealUsers(t *testing.T) {
+func TestLoginTimingDoesNotRevealWhetherUserExists(t *testing.T) {
 	hash, err := bcrypt.GenerateFromPassword([]byte("a"), 7)
 	if err != nil {
 		t.Fatal(err)
@@ -246,7 +246,7 @@ func TestGrantTimingDoesNotRevealUsers(t *testing.T) {
 		for i := range 4 {
 			begin := cpuTime(t)
 			if g, err := a.Grant(t.Context(), "n1", basic(user, fmt.Sprint("wrong", i))); err != nil || !g.Wrong {
-				t.Fatalf("Grant() = %+v, %v; want Wrong = true", g, err)
+				t.Fatalf("Grant() with a wrong password = %+v, %v; want the password reported as wrong", g, err)
 			}
 			best = min(best, cpuTime(t)-begin)
 		}
@@ -254,11 +254,12 @@ func TestGrantTimingDoesNotRevealUsers(t *testing.T) {
 	}
 
 	if known, unknown := fastest("alice"), fastest("nobody"); unknown < known/10 || known < unknown/10 {
-		t.Errorf("Grant() took %v for a known user and %v for an unknown user; want at most a 10x gap", known, unknown)
+		t.Errorf("password check took %v for a known user and %v for an unknown user; want them within a factor of 10",
+			known, unknown)
 	}
 }
 
-func TestGrantRateLimitIsPerMember(t *testing.T) {
+func TestLoginRateLimitIsPerMember(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		a := newFarm(t, access.DefaultRights, htpasswd(t, "alice", "a"), htpasswd(t, "bob", "b")).authority()
 		grant := func(node, user, password string) access.Grant {
@@ -284,21 +285,21 @@ func TestGrantRateLimitIsPerMember(t *testing.T) {
 			t.Error("Grant() accepted a new login from a rate-limited member; want it rejected")
 		}
 		if g := grant("thief", "bob", "b"); g.User != "bob" {
-			t.Errorf("Grant() with previously verified credentials = %+v; want user bob", g)
+			t.Errorf("login with cached credentials on a rate-limited member = %+v; want success as user bob", g)
 		}
 		if g := grant("other", "alice", "a"); g.User != "alice" {
-			t.Errorf("Grant() through another member = %+v; want user alice", g)
+			t.Errorf("login on a member that is not rate-limited = %+v; want success as user alice", g)
 		}
 
 		time.Sleep(time.Second)
 		if g := grant("thief", "alice", "x"); !g.Wrong {
-			t.Errorf("Grant() with a wrong password after 1s = %+v; want Wrong = true", g)
+			t.Errorf("login with a wrong password after 1s = %+v; want a wrong-password result, not rate limiting", g)
 		}
 	})
 }
 
 // A compromised member must not be able to avoid the rate limit by testing guesses against cached credentials.
-func TestGrantRateLimitNotBypassedByCache(t *testing.T) {
+func TestLoginRateLimitNotBypassedByCache(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		a := newFarm(t, access.DefaultRights, htpasswd(t, "alice", "999")).authority()
 		if g, err := a.Grant(t.Context(), "honest", basic("alice", "999")); g.User != "alice" {
@@ -314,7 +315,7 @@ func TestGrantRateLimitNotBypassedByCache(t *testing.T) {
 }
 
 func TestLoginFloodDoesNotStarveOtherMembers(t *testing.T) {
-	hash, err := bcrypt.GenerateFromPassword([]byte("a"), 9) // this cost is high enough to make the guesses queue up
+	hash, err := bcrypt.GenerateFromPassword([]byte("a"), 9) // slow enough for concurrent password checks to queue up
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -331,15 +332,15 @@ func TestLoginFloodDoesNotStarveOtherMembers(t *testing.T) {
 			}
 		})
 	}
-	for checked.Load() == 0 { // give the guesses time to queue up
+	for checked.Load() == 0 { // wait for the first password check, so that the others have time to queue up
 		runtime.Gosched()
 	}
 
 	if g, err := a.Grant(t.Context(), "other", basic("alice", "a")); err != nil || g.User != "alice" {
-		t.Errorf("Grant() through another member = %+v, %v; want user alice", g, err)
+		t.Errorf("valid login during another member's login flood = %+v, %v; want success as user alice", g, err)
 	}
 	if n := checked.Load(); n > numGuesses/2 {
-		t.Errorf("Grant() through another member waited for %d of %d guesses; want at most half", n, numGuesses)
+		t.Errorf("valid login waited for %d of the attacker's %d password guesses; want at most half", n, numGuesses)
 	}
 
 	cancel()
@@ -378,7 +379,7 @@ func TestLoginDelayAppliesToParallelGuesses(t *testing.T) {
 	})
 }
 
-// A remoteVoter is a voter on another node, which may be unreachable.
+// A remoteVoter simulates a remote catalog server that checks credentials. Tests can make it unreachable.
 type remoteVoter struct {
 	*access.Authority
 	mu    sync.Mutex
@@ -406,7 +407,7 @@ func (v *remoteVoter) failWith(down error) {
 	v.down = down
 }
 
-// remote returns the Policy of a non-voting node and the voter from which it fetches grants.
+// remote returns a Policy that asks another node to check credentials, and the fake that simulates that node.
 func (f *farm) remote() (*access.Policy, *remoteVoter) {
 	v := &remoteVoter{Authority: f.authority()}
 	return access.NewPolicy("farm.internal", v.fetchGrant, slog.New(slog.DiscardHandler)), v
@@ -433,7 +434,7 @@ func TestGrantCacheCoalescesRequests(t *testing.T) {
 }
 
 // Concurrent logins with the same credentials share one check. If the first login is cancelled, another takes over.
-func TestSharedLoginSurvivesCancellation(t *testing.T) {
+func TestLoginSucceedsIfConcurrentLoginIsCancelled(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		p := newFarm(t, access.DefaultRights, htpasswd(t, "alice", "a")).voter()
 		for i := range 4 {
@@ -457,7 +458,8 @@ func TestSharedLoginSurvivesCancellation(t *testing.T) {
 	})
 }
 
-// A grant from another node is cached for two minutes. While no voter is reachable, it allows reads for up to a day.
+// A node caches a user's permissions for two minutes. If no catalog server is reachable, the cached permissions still
+// allow reads for up to a day.
 func TestGrantCacheExpiry(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newFarm(t, access.DefaultRights, htpasswd(t, "alice", "a"))
@@ -473,16 +475,16 @@ func TestGrantCacheExpiry(t *testing.T) {
 		for _, wait := range []time.Duration{0, 2 * time.Minute, time.Hour, 22 * time.Hour} {
 			time.Sleep(wait)
 			if err := read(); err != nil {
-				t.Errorf("read after another %v without a voter = %v; want nil", wait, err)
+				t.Errorf("read was denied after the catalog was unreachable for another %v: %v", wait, err)
 			}
 		}
 		if err := p.Allow(t.Context(), request(auth.Caller{}, "app", auth.Read)); !errors.Is(err, down) {
-			t.Errorf("uncached read without a voter = %v; want %v", err, down)
+			t.Errorf("read by an uncached caller while the catalog is unreachable returned %v; want %v", err, down)
 		}
 
 		time.Sleep(time.Hour)
 		if err := read(); !errors.Is(err, down) {
-			t.Errorf("read after a day without a voter = %v; want %v", err, down)
+			t.Errorf("read after the catalog was unreachable for a day returned %v; want %v", err, down)
 		}
 
 		voter.failWith(nil)
@@ -545,7 +547,8 @@ func TestGrantJSONRoundTrip(t *testing.T) {
 	})
 }
 
-// Voters send Grants to other nodes as JSON. Any Grant that decodes must yield the same decisions after a round trip.
+// FuzzGrant checks that a Grant yields the same access decisions after a JSON round trip, because nodes exchange Grants
+// as JSON.
 func FuzzGrant(f *testing.F) {
 	f.Add(`{"open":true}`)
 	f.Add(`{"wrong":true,"realm":"https://a","service":"b"}`)
@@ -592,7 +595,7 @@ func FuzzGrant(f *testing.F) {
 	})
 }
 
-func TestCheckRightsValidatesSyntax(t *testing.T) {
+func TestAccessConfigSyntaxIsValidated(t *testing.T) {
 	for text, want := range map[string]string{
 		"rules: [{match: a, who: [b]}]":             "rule 1: a rule requires the keys `match`, `who` and `allow`",
 		"rules: [{match: a*, who: b, allow: read}]": "rule 1: invalid pattern",

@@ -17,7 +17,7 @@ import (
 func TestLoginRecordsExpireAfter30Days(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newFarm(t, access.DefaultRights, htpasswd(t, "alice", "a"), htpasswd(t, "bob", "b"))
-		one, other := f.authority(), f.authority() // two voters that share the catalog
+		one, other := f.authority(), f.authority() // simulate two servers that share the catalog
 		login := func(a *access.Authority, node, user, password string) {
 			t.Helper()
 			if _, err := a.Grant(t.Context(), node, basic(user, password)); err != nil {
@@ -28,7 +28,8 @@ func TestLoginRecordsExpireAfter30Days(t *testing.T) {
 			t.Helper()
 			for _, a := range []*access.Authority{one, other} {
 				if got, err := a.UsersThrough(t.Context(), node); err != nil || !slices.Equal(got, want) {
-					t.Errorf("after %v: UsersThrough(%s) = %v, %v; want %v", f.age(), node, got, err, want)
+					t.Errorf("after %v, users who logged in through node %s = %v (error: %v); want %v",
+						f.age(), node, got, err, want)
 				}
 			}
 		}
@@ -47,7 +48,7 @@ func TestLoginRecordsExpireAfter30Days(t *testing.T) {
 			login(other, "n1", "alice", "a")
 		}
 		if got := f.writes(); got != written {
-			t.Errorf("repeated logins on the same day wrote %d settings; want 0", got-written)
+			t.Errorf("repeated logins on the same day caused %d catalog writes; want 0", got-written)
 		}
 
 		time.Sleep(20 * 24 * time.Hour)
@@ -129,7 +130,7 @@ func TestLoginRecordedDespiteCancellation(t *testing.T) {
 		}
 
 		if got, err := a.UsersThrough(t.Context(), "thief"); err != nil || !slices.Equal(got, []string{"alice"}) {
-			t.Errorf("UsersThrough(thief) = %v, %v; want alice", got, err)
+			t.Errorf("users who logged in through the compromised member = %v (error: %v); want [alice]", got, err)
 		}
 	})
 }

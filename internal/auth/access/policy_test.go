@@ -179,7 +179,7 @@ func TestPolicyWithoutUsersDeniesRemoteWrites(t *testing.T) {
 			err := p.Allow(t.Context(), request(remote, "team/app", action))
 			reading := action == auth.Read || action == auth.List
 			if (err == nil) != reading || p.Everywhere(t.Context(), remote, action) != reading {
-				t.Errorf("remote Allow(%v) = %v; want Allow and Everywhere to permit only read and list", action, err)
+				t.Errorf("Allow(%v) for a remote client = %v; want read-only access to all repositories", action, err)
 			}
 			if !reading && (!errors.Is(err, oci.ErrDenied) || !strings.Contains(err.Error(), "p2pctl user add")) {
 				t.Errorf("remote Allow(%v) = %v; want ErrDenied with advice to run p2pctl user add", action, err)
@@ -212,7 +212,8 @@ func TestPolicyWithUsersDeniesAnonymousWrites(t *testing.T) {
 
 			err = p.Allow(t.Context(), request(alice, "team/app", action))
 			if err != nil || !p.Everywhere(t.Context(), alice, action) {
-				t.Errorf("Allow(%v, local=%v) as alice = %v; want nil and Everywhere() = true", action, local, err)
+				t.Errorf("Allow(%v, local=%v) as alice = %v; want the action to be allowed on all repositories",
+					action, local, err)
 			}
 		}
 	}
@@ -223,13 +224,14 @@ func TestPolicyRejectsInvalidCredentials(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) { // virtual time skips the delay after failed logins
 		p := newFarm(t, access.DefaultRights, htpasswd(t, "alice", "a")).voter()
 		for _, authorization := range []auth.Credential{basic("alice", "b"), "Bearer x"} {
-			// Send the token to the farm's own host name. A token sent to a mirror may be meant for an upstream.
+			// Set UsesFarmName for the bearer token. Otherwise, the policy may assume that the token is meant for an
+			// upstream registry.
 			c := auth.Caller{Authorization: authorization, UsesFarmName: authorization == "Bearer x"}
 			if err := p.Allow(t.Context(), request(c, "team/app", auth.Read)); !errors.Is(err, oci.ErrUnauthorized) {
 				t.Errorf("Allow() with invalid credentials = %v; want ErrUnauthorized", err)
 			}
 			if p.Everywhere(t.Context(), c, auth.Read) {
-				t.Error("Everywhere() with invalid credentials = true; want false")
+				t.Error("caller with invalid credentials may read all repositories; want access denied")
 			}
 			if err := p.Login(t.Context(), c); !errors.Is(err, oci.ErrUnauthorized) {
 				t.Errorf("Login() with invalid credentials = %v; want ErrUnauthorized", err)
@@ -238,7 +240,7 @@ func TestPolicyRejectsInvalidCredentials(t *testing.T) {
 	})
 }
 
-func TestBasicChallengeRequiresFarmHostName(t *testing.T) {
+func TestBasicAuthIsOfferedOnlyOnFarmHostName(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) { // virtual time skips the delay after failed logins
 		p := newFarm(t, access.DefaultRights, htpasswd(t, "alice", "a")).voter()
 		for _, authorization := range []auth.Credential{"", basic("alice", "b"), "Bearer x"} {
@@ -308,19 +310,20 @@ rules:
 
 		listed := p.Allow(t.Context(), request(c.who, c.path, auth.List)) == nil
 		if listed != (c.allowed&auth.Read != 0) {
-			t.Errorf("%s: list allowed = %v; want the same result as for read", c.path, listed)
+			t.Errorf("permission to list repository %s = %v; want it to match the read permission", c.path, listed)
 		}
 	}
 
 	for who, c := range map[string]auth.Caller{"anonymous": anonymous, "alice": alice} {
 		if p.Everywhere(t.Context(), c, auth.Read) {
-			t.Errorf("Everywhere(%s, read) = true; want false because closed/* is unreadable", who)
+			t.Errorf("caller %s may read all repositories; want closed/* to be unreadable", who)
 		}
 	}
 }
 
-// If Everywhere permits an action, Allow must permit it on every repository. The test tries all pairs of sample rules.
-func TestEverywhereAgreesWithAllow(t *testing.T) {
+// If Policy.Everywhere reports that an action is allowed on all repositories, Policy.Allow must allow it on each one.
+// The test tries all pairs of sample rules.
+func TestGlobalPermissionAppliesToEveryRepository(t *testing.T) {
 	f := newFarm(t, access.DefaultRights, htpasswd(t, "alice", "a"))
 	p := f.voter()
 
@@ -348,7 +351,7 @@ func TestEverywhereAgreesWithAllow(t *testing.T) {
 					checked++
 					for _, path := range []string{"other", "team", "team/app", "team/app/x"} {
 						if err := p.Allow(t.Context(), request(c, path, action)); err != nil {
-							t.Fatalf("rules %+v and %+v: Everywhere(%v) = true, but Allow(%s) = %v; want nil",
+							t.Fatalf("rules %+v and %+v allow %v on all repositories, but access to %s was denied: %v",
 								a, b, action, path, err)
 						}
 					}
@@ -358,11 +361,11 @@ func TestEverywhereAgreesWithAllow(t *testing.T) {
 	}
 
 	if checked == 0 {
-		t.Error("Everywhere() was false for all rules; want true at least once")
+		t.Error("no pair of rules allowed an action on all repositories, so nothing was checked")
 	}
 }
 
-func TestTokenCatalogScopeAllowsOnlyListing(t *testing.T) {
+func TestTokenWithCatalogScopeAllowsOnlyListing(t *testing.T) {
 	s := newTokenService(t)
 	p := withTokens(t, s.keys())
 	c := bearer(s.token(grant("", nil,

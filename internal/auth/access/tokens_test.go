@@ -282,7 +282,7 @@ func TestTokenExpiresWhileCached(t *testing.T) {
 	s := newTokenService(t)
 	keys := s.keys()
 	synctest.Test(t, func(t *testing.T) {
-		p, _ := newFarm(t, denyAll+tokenDocument(keys)).remote() // both this node and the voter cache the token
+		p, _ := newFarm(t, denyAll+tokenDocument(keys)).remote() // the token is cached locally and on the remote server
 		token := s.token(grant("team/app", []string{"pull"}, claims{"exp": time.Now().Add(10 * time.Second).Unix()}))
 		read := func() error { return p.Allow(t.Context(), request(bearer(token), "team/app", auth.Read)) }
 		if err := read(); err != nil {
@@ -358,7 +358,7 @@ func TestTokenKeyTypesAndFormats(t *testing.T) {
 	}
 }
 
-func TestCheckRightsRejectsInvalidTokenKeys(t *testing.T) {
+func TestAccessConfigRejectsInvalidTokenKeys(t *testing.T) {
 	ec, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	if err != nil {
 		t.Fatal(err)
@@ -402,7 +402,7 @@ func TestTokenKeyRotationAppliesImmediately(t *testing.T) {
 	f := newFarm(t, denyAll+tokenDocument(old.keys()))
 	p := f.voter()
 	pull := grant("team/app", []string{"pull"})
-	oldToken := old.token(pull) // reused after the rotation, when its grant is already cached
+	oldToken := old.token(pull) // used before and after the key rotation to check that the cache is invalidated
 	read := func(token auth.Credential) error {
 		return p.Allow(t.Context(), request(bearer(token), "team/app", auth.Read))
 	}

@@ -38,7 +38,7 @@ func TestWriteAtWritesPartsInOrder(t *testing.T) {
 	}
 }
 
-func TestSkipDoesNotModifyInput(t *testing.T) {
+func TestSkippingBytesDoesNotModifyInput(t *testing.T) {
 	parts := [][]byte{[]byte("abc"), []byte("de"), []byte("f")}
 	for n, want := range []string{"abcdef", "bcdef", "cdef", "def", "ef", "f", ""} {
 		if got := string(slices.Concat(skip(parts, n)...)); got != want {

@@ -70,7 +70,7 @@ func newSpace(pool fakePool, change func(*eviction.Config)) *eviction.Space {
 	return s
 }
 
-// withDiskRoom sets MinFreeCached so that only room more bytes fit on the disk.
+// withDiskRoom returns an option that leaves space for only the given number of additional bytes on the disk.
 func withDiskRoom(room int64) func(*eviction.Config) {
 	return func(c *eviction.Config) { c.MinFreeCached = 1<<40 - room }
 }
@@ -97,7 +97,8 @@ func TestReserveEvictsInLRUOrder(t *testing.T) {
 	} {
 		release, err := s.Reserve(step.need, oci.Digest{})
 		if err != nil || !slices.Equal(pool.names(), step.want) {
-			t.Errorf("Reserve(%d) = %v, blobs = %v; want nil, %v", step.need, err, pool.names(), step.want)
+			t.Errorf("Reserve(%d) returned %v and left blobs %v; want no error and blobs %v",
+				step.need, err, pool.names(), step.want)
 		}
 		release()
 	}
@@ -129,8 +130,9 @@ func TestReserveHoldsSpaceUntilReleased(t *testing.T) {
 	}
 }
 
-// Evict first deletes the blobs in the older half of the cache that MayEvict approves, then falls back to LRU order.
-func TestEvictPrefersApprovedBlobsThenLRU(t *testing.T) {
+// Evict starts with the older half of the cache and deletes the blobs that the MayEvict callback approves. If it needs
+// more space, it deletes the least recently used blobs.
+func TestEvictPrefersBlobsApprovedByCallback(t *testing.T) {
 	pool := fakePool{}
 	for i, name := range []string{"a", "b", "c", "d", "e", "f"} {
 		pool[name] = eviction.Candidate{Size: 16, LastUse: int64(i)}
@@ -148,9 +150,9 @@ func TestEvictPrefersApprovedBlobsThenLRU(t *testing.T) {
 	}
 }
 
-// Evict skips manifests when it deletes blobs that other nodes also store. It deletes a manifest only when it falls
-// back to LRU order.
-func TestEvictRemovesManifestOnlyInLRUPass(t *testing.T) {
+// Evict keeps manifests if it can free enough space by deleting blobs that other nodes also store. Otherwise, it
+// deletes manifests and other blobs alike, least recently used first.
+func TestEvictRemovesManifestsOnlyAsFallback(t *testing.T) {
 	pool := fakePool{
 		"manifest": {Size: 1, LastUse: 1, Manifest: true},
 		"a":        {Size: 50, LastUse: 2},
@@ -173,9 +175,9 @@ func TestEvictRemovesManifestOnlyInLRUPass(t *testing.T) {
 	}
 }
 
-// If a blob was used in the last ten minutes and MayEvict rejects it, the blob may be the farm's last copy. It is
-// evicted only while the cache exceeds its size limit.
-func TestEvictKeepsRecentLastCopyWithinLimit(t *testing.T) {
+// A blob that may be the farm's last copy (MayEvict rejects it) is kept for ten minutes after its last use, unless the
+// cache exceeds its size limit.
+func TestEvictKeepsLastCopyOfRecentlyUsedBlob(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		now := time.Now().Unix()
 		calls := 0
@@ -225,7 +227,7 @@ func TestEvictCallsOnRetain(t *testing.T) {
 	}
 }
 
-func TestReclaimIfFullEvictsOnlyOnFullDisk(t *testing.T) {
+func TestOnlyDiskFullErrorsTriggerEviction(t *testing.T) {
 	pool := fakePool{"a": {Size: 30}}
 	s := newSpace(pool, nil)
 
@@ -240,9 +242,9 @@ func TestReclaimIfFullEvictsOnlyOnFullDisk(t *testing.T) {
 	}
 }
 
-// When free space is below MinFreeCached, the cache may still hold up to Floor bytes, provided that MinFreeFloor bytes
+// When disk space is low, the cache keeps a minimum size (Config.Floor), as long as at least Config.MinFreeFloor bytes
 // remain free.
-func TestFloorKeepsSmallCacheOnLowDiskSpace(t *testing.T) {
+func TestMinimumCacheSizeAppliesWhenDiskSpaceIsLow(t *testing.T) {
 	free := int64(150)
 	pool := fakePool{"old": {Size: 30, LastUse: 1}, "new": {Size: 30, LastUse: 2}}
 	s := newSpace(pool, func(c *eviction.Config) {
@@ -254,27 +256,27 @@ func TestFloorKeepsSmallCacheOnLowDiskSpace(t *testing.T) {
 	})
 
 	if s.Full() {
-		t.Error("Full = true with a cache below the floor; want false")
+		t.Error("Full() = true for a cache below its minimum size; want false")
 	}
 
 	s.Evict(t.Context())
 	if got, want := pool.names(), []string{"new", "old"}; !slices.Equal(got, want) {
-		t.Fatalf("blobs after Evict below the floor = %v; want %v", got, want)
+		t.Fatalf("Evict on a cache below its minimum size left blobs %v; want %v", got, want)
 	}
 
-	// Above the floor, Evict shrinks the cache to LowMark * Floor (40 bytes) instead of emptying it.
+	// If the cache exceeds its minimum size, Evict shrinks it to LowMark * Floor (40 bytes) instead of emptying it.
 	pool["oldest"] = eviction.Candidate{Size: 30}
 	s.Evict(t.Context())
 	if got, want := pool.names(), []string{"new"}; !slices.Equal(got, want) {
-		t.Fatalf("blobs after Evict above the floor = %v; want %v", got, want)
+		t.Fatalf("Evict on a cache above its minimum size left blobs %v; want %v", got, want)
 	}
 
 	pool["old"] = eviction.Candidate{Size: 30, LastUse: 1}
 	if _, err := s.Reserve(40, oci.Digest{}); err != nil || !slices.Equal(pool.names(), []string{"new"}) {
-		t.Errorf("Reserve(40) = %v, blobs = %v; want nil, [new]", err, pool.names())
+		t.Errorf(`Reserve(40) returned %v and left blobs %v; want no error and only the blob "new"`, err, pool.names())
 	}
 	if _, err := s.Reserve(81, oci.Digest{}); err == nil {
-		t.Error("Reserve(81) with a floor of 80 = nil; want an error")
+		t.Error("Reserve(81) succeeded although low disk space limits the cache to 80 bytes; want an error")
 	}
 
 	free = 99
@@ -283,8 +285,8 @@ func TestFloorKeepsSmallCacheOnLowDiskSpace(t *testing.T) {
 	}
 }
 
-// Cached blobs that are protected by Keep do not count toward Config.Floor.
-func TestFloorExcludesProtectedBlobs(t *testing.T) {
+// Blobs that Keep protects from eviction do not count toward the minimum cache size (Config.Floor).
+func TestMinimumCacheSizeExcludesProtectedBlobs(t *testing.T) {
 	free := int64(500)
 	s := newSpace(fakePool{"kept": {Size: 90}}, func(c *eviction.Config) {
 		c.MaxCached = 0
@@ -297,12 +299,12 @@ func TestFloorExcludesProtectedBlobs(t *testing.T) {
 
 	release, err := s.Reserve(80, oci.Digest{})
 	if err != nil {
-		t.Errorf("Reserve(80) with a floor of 80 = %v; want nil", err)
+		t.Errorf("Reserve(80) failed despite a minimum cache size of 80 bytes: %v", err)
 	}
 	release()
 
 	if _, err := s.Reserve(81, oci.Digest{}); err == nil {
-		t.Error("Reserve(81) with a floor of 80 = nil; want an error")
+		t.Error("Reserve(81) succeeded although low disk space limits the cache to 80 bytes; want an error")
 	}
 	if got := s.Capacity(); got != 80 {
 		t.Errorf("Capacity = %d; want 80", got)
@@ -310,7 +312,7 @@ func TestFloorExcludesProtectedBlobs(t *testing.T) {
 
 	free = 100
 	if _, err := s.Reserve(1, oci.Digest{}); err == nil {
-		t.Error("Reserve(1) with only MinFreeFloor bytes free = nil; want an error")
+		t.Error("Reserve(1) succeeded with free disk space at its lower limit (MinFreeFloor); want an error")
 	}
 }
 
@@ -320,7 +322,8 @@ func TestOversizeBlobDoesNotEvictOthers(t *testing.T) {
 	s := newSpace(pool, nil)
 	release, err := s.Reserve(300, oci.Digest{})
 	if err != nil || s.LastOversize() != 300 {
-		t.Fatalf("Reserve(300) in a 100-byte cache = %v, LastOversize = %d; want nil, 300", err, s.LastOversize())
+		t.Fatalf("Reserve(300) in a 100-byte cache = %v, last oversize blob = %d bytes; want no error and 300 bytes",
+			err, s.LastOversize())
 	}
 
 	s.Evict(t.Context())

@@ -59,7 +59,7 @@ func TestStatusListsMissingHostUntilRemoved(t *testing.T) {
 	})
 }
 
-// With a short ForgetAfter, a stopped host leaves the ring and the status without raising an alarm.
+// If Hosts.ForgetAfter is short, a stopped host is removed from the hash ring and the farm status without an alarm.
 func TestEphemeralHostLeavesWithoutAlarm(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 2, Change: func(_ int, c *node.Config) {
@@ -113,7 +113,7 @@ func TestRestartCausesNoRingOrAddressWarning(t *testing.T) {
 	})
 }
 
-func TestRemoveNodeAdviceIncludesTarget(t *testing.T) {
+func TestRemoveNodeSuggestsDrainingRunningHost(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 1})
 		agent := f.Nodes[1]
@@ -147,7 +147,7 @@ func TestStatusReportsDrainedServer(t *testing.T) {
 	})
 }
 
-func TestPinErrorMentionsOperationOnce(t *testing.T) {
+func TestPinErrorDoesNotRepeatOperationName(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 1})
 		request := imageapi.Request{Images: []string{"team/missing:1"}}

@@ -64,13 +64,14 @@ func TestStatusReportsRevokedJoinToken(t *testing.T) {
 		s, err := f.Nodes[1].Admin().Status(t.Context(), time.Second)
 		testfarm.NoError(t, err)
 		if !strings.Contains(s.Summary, "this node is locked out") || !strings.Contains(s.Summary, "was removed") {
-			t.Errorf("summary = %q; want it to report that the node is locked out by a removed token", s.Summary)
+			t.Errorf("summary = %q; want it to report that the node is locked out because its join token was removed",
+				s.Summary)
 		}
 	})
 }
 
 // An anonymous request for a pinned private image causes a warning but does not degrade the farm.
-func TestStatusReportsPrivateImageBypass(t *testing.T) {
+func TestStatusWarnsWhenPrivateImagesBypassFarm(t *testing.T) {
 	testfarm.InMirrorFarm(t, func(m testfarm.MirrorFarm) {
 		testfarm.PutImage(m.T, m.Farm, 4900, testfarm.SecretRepo, "1", 2048)
 		testfarm.RunImageCommand(m.T, m.Farm, imageapi.SetPin, testfarm.SecretRepo+":1", imageapi.Request{})
@@ -105,8 +106,8 @@ func TestStatusReportsFullDiskOnce(t *testing.T) {
 	})
 }
 
-// A blocked image degrades the farm until no container engine runs it or has a tag for it.
-func TestStatusReportsBlockedImageInEngines(t *testing.T) {
+// The farm is reported as degraded as long as any container engine still runs a blocked image or has a tag for it.
+func TestStatusReportsBlockedImageStillInUse(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 1})
 		running := testfarm.AttachP2pengine(t, f, f.Nodes[0])
@@ -126,7 +127,8 @@ func TestStatusReportsBlockedImageInEngines(t *testing.T) {
 			"the blocked image sha256:\\w+ runs on "+f.Nodes[0].Name()+", and is still tagged on 2 hosts")
 		tagged.Change(func(*p2pengineapi.Report) {
 			if !slices.Contains(tagged.Orders.Pins, tag.At(bad.Digest)) {
-				t.Errorf("Orders.Pins = %v; want it to include the blocked tag", tagged.Orders.Pins)
+				t.Errorf("pins sent to the container engine = %v; want them to include the blocked image's tag",
+					tagged.Orders.Pins)
 			}
 		})
 
@@ -175,7 +177,7 @@ func TestStatusDegradesOnSecondUpstreamError(t *testing.T) {
 	})
 }
 
-func TestWarmFollowsPin(t *testing.T) {
+func TestWarmUsesPinnedDigest(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.RolloutFarm(t, 1)
 		good := testfarm.WebImageRef(testfarm.PutImage(t, f, 4907, testfarm.Web, "stable", 2048))
@@ -222,7 +224,7 @@ func TestNewHostUnpacksPinnedImagesFirst(t *testing.T) {
 	})
 }
 
-func TestEngineLongPollDoesNotDelayShutdown(t *testing.T) {
+func TestShutdownDoesNotWaitForLongPoll(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.RolloutFarm(t, 1)
 		client := f.Nodes[0].Admin()
