@@ -37,8 +37,8 @@ func checkAfterRestart(t *testing.T, dir string, f *farm, c namedCatalog) error 
 	return guard.Check(c.id)
 }
 
-// newGuardedFarm returns a farm with one pushed blob that belongs to the catalog "old". It also returns the guard's
-// data directory and a separate, empty catalog.
+// newGuardedFarm returns a farm with one pushed blob that belongs to the catalog "old". It also returns the
+// CatalogGuard's data directory and a separate, empty catalog.
 func newGuardedFarm(t *testing.T) (f *farm, dir string, empty *catalog.Catalog) {
 	t.Helper()
 	r, f := newRegistry(t)
@@ -51,8 +51,8 @@ func newGuardedFarm(t *testing.T) (f *farm, dir string, empty *catalog.Catalog) 
 	return f, dir, other.Catalog
 }
 
-// After a token change, the farm bootstraps an empty catalog. Hosted blobs must stay protected across server restarts
-// until the operator restores the old catalog (P5).
+// Hosted blobs must stay protected across restarts until the operator restores the catalog that they belong to. This
+// matters after a token change, when the farm bootstraps an empty catalog (P5).
 func TestCatalogGuardProtectsBlobsUntilRestore(t *testing.T) {
 	f, dir, empty := newGuardedFarm(t)
 	for range 2 {
@@ -70,7 +70,7 @@ func TestCatalogGuardProtectsBlobsUntilRestore(t *testing.T) {
 	}
 }
 
-// If its state file is missing, the guard accepts only a catalog that references all hosted blobs.
+// A CatalogGuard whose state file is missing accepts only a catalog that references all hosted blobs.
 func TestCatalogGuardWithoutStateFile(t *testing.T) {
 	f, _, empty := newGuardedFarm(t)
 	dir := t.TempDir()
@@ -82,7 +82,7 @@ func TestCatalogGuardWithoutStateFile(t *testing.T) {
 	}
 }
 
-// An operator can abandon the blobs from an earlier catalog by writing "any" to the guard's state file.
+// An operator can abandon an earlier catalog's blobs by writing "any" to the CatalogGuard's state file.
 func TestCatalogGuardManualOverride(t *testing.T) {
 	f, dir, empty := newGuardedFarm(t)
 	fresh := namedCatalog{Catalog: empty, id: "founded"}
@@ -114,6 +114,6 @@ func TestCatalogGuardDoesNotWriteToReplacedDir(t *testing.T) {
 	stop()
 	_ = guard.Run(ctx, namedCatalog{Catalog: f.Catalog, id: "new"})
 	if files, err := os.ReadDir(dir); err != nil || len(files) > 0 {
-		t.Errorf("ReadDir = %v, %v; want no files", files, err)
+		t.Errorf("replaced data directory contains %v (error: %v); want no files", files, err)
 	}
 }

@@ -11,7 +11,8 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// StatBlob renews a blob's replicas, starting with a call to Servers. The test deletes the blob during that call.
+// StatBlob must not bring back a blob that is deleted while StatBlob is running. The test deletes the blob from a hook
+// in the catalog's Servers method, which StatBlob calls.
 func TestStatBlobDoesNotRestoreDeletedBlob(t *testing.T) {
 	r, f := newRegistry(t)
 	d := pushBlob(t, r, "secret").Digest
@@ -28,8 +29,8 @@ func TestStatBlobDoesNotRestoreDeletedBlob(t *testing.T) {
 	}
 }
 
-// Garbage collection can take minutes. A run that starts before a catalog restore misses the pause that the restore
-// sets, so it must detect the replaced catalog itself.
+// Garbage collection must abort if the catalog is restored from a backup during the run. A restore pauses only
+// the runs that start after it.
 func TestCollectAbortsIfCatalogIsReplaced(t *testing.T) {
 	r, f := newRegistry(t)
 	var backup bytes.Buffer

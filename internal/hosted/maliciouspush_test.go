@@ -9,9 +9,8 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// An attacker tags an existing image, lists another image in an index, and adds a referrer. Deleting these additions
-// through the registry API must keep both images.
-func TestDeleteAttackerContentKeepsImages(t *testing.T) {
+// Deleting a tag, an index and a referrer that an attacker added must not delete the existing images they point to.
+func TestDeletingMaliciousPushesKeepsExistingImages(t *testing.T) {
 	withRetention(t, keepRule("*", hosted.KeepAll, hosted.KeepAll), func(p *repository) {
 		p.push("listed")
 		p.push("tagged")
@@ -26,8 +25,8 @@ func TestDeleteAttackerContentKeepsImages(t *testing.T) {
 	})
 }
 
-// An attacker gives every image a short-lived tag and then moves a release tag to a new image. Retention must still
-// keep the pinned image and the original release.
+// Retention must keep pinned and released images, even if an attacker gives every image a short-lived tag and moves
+// the release tag to a new image.
 func TestRetentionResistsMaliciousTags(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		r, f := newRegistry(t, keepRule("pr-*", 1, 1), keepRule("v*", hosted.KeepAll, hosted.KeepAll))

@@ -270,7 +270,7 @@ func TestPushRetriesAfterLostCatalogReply(t *testing.T) {
 			t.Fatalf("PutManifest after a lost reply (write applied: %v) = %v; want nil", applied, err)
 		}
 		if f.dropReply != nil {
-			t.Fatal("PutManifest did not call Apply; want one call whose reply is dropped")
+			t.Fatal("PutManifest did not write to the catalog; want one write whose reply is dropped")
 		}
 		if d, _, err := r.ResolveTag(t.Context(), app, "1"); d != m.Digest {
 			t.Errorf("ResolveTag = %s, %v; want %s", d, err, m.Digest)
@@ -329,8 +329,8 @@ func TestPutManifestRejectsMissingBlob(t *testing.T) {
 	}
 }
 
-// The first commit fails because too few servers are available. The client can then reopen the upload and commit it
-// again, even if it resends the data.
+// If a commit fails because too few servers are available, the client can reopen the upload and commit it again, even
+// if it resends the data.
 func TestUploadCommitCanBeRetried(t *testing.T) {
 	r, f := newRegistry(t)
 	data := []byte("layer")

@@ -152,7 +152,7 @@ func (p *repository) checkRetain(want string) {
 	p.checkManifests(want)
 }
 
-func TestRetentionKeepsPinnedPulledAndTagged(t *testing.T) {
+func TestRetentionKeepsPinnedPulledAndTaggedImages(t *testing.T) {
 	withRetention(t, keepRule("latest", hosted.KeepAll, 2), func(p *repository) {
 		p.push("released", "latest", "v1")
 		for _, name := range []string{"old", "pinned", "pulled", "previous", "current", "current"} {
@@ -224,7 +224,7 @@ func TestRetentionWithoutPushRecords(t *testing.T) {
 	})
 }
 
-func TestRetentionKeepsTagSetDuringRun(t *testing.T) {
+func TestRetentionKeepsTagCreatedDuringRun(t *testing.T) {
 	r, f := newRegistry(t, keepRule("latest", hosted.KeepAll, 1))
 	p := &repository{t, r, f, pushBlob(t, r, "config"), map[string]oci.Descriptor{}}
 	for i := range 30 {
@@ -296,7 +296,7 @@ func TestRetentionTreatsUnrecordedTagAsNew(t *testing.T) {
 	})
 }
 
-func TestRetentionKeepsImageListedByManifestCycle(t *testing.T) {
+func TestRetentionKeepsImageReferencedByCyclicIndexes(t *testing.T) {
 	withRetention(t, keepRule("pr-*", 1, 1), func(p *repository) {
 		p.push("image")
 		a, b := oci.FromBytes(oci.SHA256, []byte("a")), oci.FromBytes(oci.SHA256, []byte("b"))
@@ -313,7 +313,7 @@ func TestRetentionKeepsImageListedByManifestCycle(t *testing.T) {
 }
 
 // A client can cheaply push many indexes that reference one huge image. Listing them must not exhaust memory.
-func TestImagesBoundsMemoryWithManyIndexes(t *testing.T) {
+func TestListingManyIndexesUsesBoundedMemory(t *testing.T) {
 	r, f := newRegistry(t)
 	put := func(name string, blobs, optional []oci.Digest) oci.Digest {
 		d := oci.FromBytes(oci.SHA256, []byte(name))
@@ -350,8 +350,8 @@ func TestImagesBoundsMemoryWithManyIndexes(t *testing.T) {
 	}
 }
 
-// An attacker with push permission can move the tags of existing images to an index that lists those images. When an
-// operator removes the index, the images must remain.
+// Removing an index must keep the images that existed before it, even if an attacker listed them in the index and
+// moved their tags to it.
 func TestRemoveIndexKeepsPreexistingImages(t *testing.T) {
 	withRetention(t, keepRule("*", hosted.KeepAll, hosted.KeepAll), func(p *repository) {
 		p.pushSigned("1", "v1")
@@ -367,8 +367,8 @@ func TestRemoveIndexKeepsPreexistingImages(t *testing.T) {
 	})
 }
 
-// Any member can request manifests from the catalog leader, even without credentials. A flood of such requests must not
-// cause retention to miss a real pull.
+// Retention must not miss a real pull during a flood of manifest requests, which any member can send to the catalog
+// leader without credentials.
 func TestRetentionKeepsPulledImageDuringPullFlood(t *testing.T) {
 	rule := keepRule("*", 1, 1)
 	rule.KeepPulledWithin = time.Hour
@@ -402,13 +402,13 @@ func TestRetentionKeepsPulledImageDuringPullFlood(t *testing.T) {
 
 		time.Sleep(time.Minute)
 		if stored, err := p.f.Settings(p.t.Context(), "pull/", false); len(stored) != len(others)+1 {
-			p.t.Errorf("Settings(pull/) = %d pull records, %v; want %d", len(stored), err, len(others)+1)
+			p.t.Errorf("catalog contains %d pull records (error: %v); want %d", len(stored), err, len(others)+1)
 		}
 	})
 }
 
-// An index can both list an existing image and have it as its subject, which forms a cycle. Removing the index must
-// succeed and keep the image.
+// Removing an index must succeed and keep an existing image, even if the index forms a cycle by both listing that image
+// and naming it as its subject.
 func TestRemoveIndexThatListsItsSubject(t *testing.T) {
 	withRetention(t, keepRule("*", hosted.KeepAll, hosted.KeepAll), func(p *repository) {
 		p.push("1", "latest")

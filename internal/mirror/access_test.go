@@ -54,7 +54,7 @@ func entryOf(content string, age time.Duration) entry {
 
 // If a tag moves to a private manifest after the access check, the request still receives the manifest that was
 // authorized (P6).
-func TestManifestReturnsAuthorizedDigest(t *testing.T) {
+func TestManifestIgnoresTagMoveAfterAccessCheck(t *testing.T) {
 	m := newTestMirror(t)
 	tag := manifestKey(testRepo, latest, nil)
 	public, secret := entryOf("public", time.Second), entryOf("secret", 0)
@@ -92,19 +92,19 @@ func (p *expiringPin) Pinned(context.Context, oci.Repository, string) (oci.Diges
 
 // A pin that expires during a request still applies to that request. Otherwise, the client could be authorized for the
 // pinned manifest but receive a newer, private manifest (P6).
-func TestFollowPinIsStableWithinRequest(t *testing.T) {
+func TestPinExpiringDuringRequestStillApplies(t *testing.T) {
 	pinned := oci.FromBytes(oci.SHA256, nil)
 	m := &Mirror{policy: &expiringPin{digest: pinned}}
 	ctx := WithRequest(t.Context(), auth.Caller{})
 
 	for _, step := range []string{"access check", "read"} {
 		if got := m.followPin(ctx, testRepo, latest); got.Digest != pinned {
-			t.Errorf("followPin() during the %s = %s; want %s", step, got, pinned)
+			t.Errorf("during the %s, the pinned tag resolved to %s; want %s", step, got, pinned)
 		}
 	}
 }
 
-func TestKnownPublicFalseAfterPrivatePull(t *testing.T) {
+func TestRepositoryNotConsideredPublicAfterPrivatePull(t *testing.T) {
 	m := newTestMirror(t)
 	before := m.KnownPublic(testRepo)
 

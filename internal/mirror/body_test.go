@@ -15,7 +15,8 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// Without a list of piece hashes, a corrupt blob cannot be repaired during a response, so the response is aborted.
+// A response must be aborted if the stored blob is corrupt and the store has lost the per-piece checksums that it needs
+// to repair the blob.
 func TestWriteRangeAbortsOnUnrepairableBlob(t *testing.T) {
 	t.Parallel()
 	must := func(err error) {

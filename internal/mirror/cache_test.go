@@ -65,13 +65,14 @@ func TestTagMoveAppliesAcrossMediaTypes(t *testing.T) {
 		moved.MediaType = c.newType
 		cache.set(poller, moved)
 		if got, _ := cache.get(engine); got.Digest != c.want {
-			t.Errorf("%s: digest cached for the engine = %q; want %q", name, got.Digest, c.want)
+			t.Errorf("%s: after another client saw the tag move, the cached digest = %q; want %q",
+				name, got.Digest, c.want)
 		}
 	}
 }
 
-// An anonymous 404 invalidates a cached tag only if the entry is public and the failed request accepted all media types
-// that the entry's clients accept.
+// A 404 response to an anonymous request invalidates a cached tag only if the tag is public and the request accepted
+// every media type for which the tag was cached.
 func TestNotFoundInvalidatesOnlyMatchingEntries(t *testing.T) {
 	narrow, all := manifestKey(testRepo, latest, []string{oci.MediaTypeOCIManifest}), manifestKey(testRepo, latest, nil)
 	for _, c := range []struct {
@@ -85,7 +86,7 @@ func TestNotFoundInvalidatesOnlyMatchingEntries(t *testing.T) {
 
 		m.names.recordRejection(c.missing, withoutCredentials, oci.ErrNotFound)
 		if got, _ := m.cache.get(c.cached); got.Gone != c.want {
-			t.Errorf("entry for client class %d (private: %t) after an anonymous 404 for class %d: Gone = %t; want %t",
+			t.Errorf("tag cached for media type set %d (private: %t) after a 404 for set %d: invalidated = %t; want %t",
 				c.cached.class, c.isPrivate, c.missing.class, got.Gone, c.want)
 		}
 	}
@@ -97,15 +98,15 @@ func TestTagTTLCappedAtOneHour(t *testing.T) {
 		upstreams: &Upstreams{cfg: Config{Upstreams: map[string]Upstream{oci.DockerHub: {TagTTL: 24 * time.Hour}}}},
 	}
 	if m.isFresh(manifestKey(testRepo, latest, nil), entryOf("1", time.Hour)) {
-		t.Error("isFresh(1-hour-old entry) = true with tag_ttl 24h; want false")
+		t.Error("1-hour-old entry is fresh with tag_ttl 24h; want it expired")
 	}
 	if !m.isFresh(manifestKey(testRepo, latest, nil), entryOf("1", 30*time.Minute)) {
-		t.Error("isFresh(30-minute-old entry) = false with tag_ttl 24h; want true")
+		t.Error("30-minute-old entry is expired with tag_ttl 24h; want it fresh")
 	}
 }
 
-// Requests with different tokens are not coalesced, so their responses can arrive out of order. An older response must
-// not overwrite a newer one.
+// An older upstream response must not overwrite a newer one in the cache. Responses can arrive out of order, because
+// requests with different tokens are not coalesced.
 func TestCacheSetIgnoresOlderEntry(t *testing.T) {
 	cache := newTestMirror(t).cache
 	tag := manifestKey(testRepo, latest, nil)
@@ -120,7 +121,7 @@ func TestCacheSetIgnoresOlderEntry(t *testing.T) {
 
 // Registries also return 404 if the client does not accept the manifest's media type. Such a response must not
 // invalidate the tag's last known digest.
-func TestLastKnownIgnores404ForOtherMediaTypes(t *testing.T) {
+func TestLastKnownDigestSurvives404ForOtherMediaTypes(t *testing.T) {
 	m := newTestMirror(t)
 	known := entryOf("1", time.Second)
 	m.cache.set(manifestKey(testRepo, latest, nil), known)
@@ -138,8 +139,8 @@ func TestLastKnownIgnores404ForOtherMediaTypes(t *testing.T) {
 	}
 }
 
-// A response for a different media type arrives after the leader stores a warm-up job but before this node learns of
-// the job. The warmed digest must still replace the tag's older digest.
+// Warming a tag must replace its older cached digest, even if a response for a different media type was cached after
+// the warm-up job was created.
 func TestExpireTagReplacesOlderDigest(t *testing.T) {
 	m := newTestMirror(t)
 	tag := manifestKey(testRepo, latest, nil)

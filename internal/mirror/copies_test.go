@@ -27,13 +27,13 @@ func tagKey(tag string) cacheKey {
 }
 
 // An entry copied from another server is used only while it is newer than the local entry.
-func TestCopyOverridesOnlyOlderEntry(t *testing.T) {
+func TestCopiedEntryOverridesOnlyOlderLocalEntry(t *testing.T) {
 	c := newCopyingMirror(t).cache
 	k := tagKey("latest")
 	want := func(when string, e entry, expired bool) {
 		t.Helper()
 		if got, _ := c.get(k); got.Digest != e.Digest || got.Expired != expired {
-			t.Errorf("get() after %s = %+v; want digest %s and Expired = %v", when, got, e.Digest, expired)
+			t.Errorf("cached entry after %s = %+v; want digest %s and Expired = %v", when, got, e.Digest, expired)
 		}
 	}
 
@@ -61,9 +61,9 @@ func TestCopyOverridesOnlyOlderEntry(t *testing.T) {
 	want("removing the entry", entry{}, false)
 }
 
-// A server sends each of its own records once, unless the cursor is no longer valid. It includes records copied from
-// other servers only in the initial sync (P10).
-func TestRecordsSinceIsIncremental(t *testing.T) {
+// RecordsSince returns each of a server's own cache records only once, unless the caller's cursor is no longer valid.
+// It includes records copied from other servers only in the initial sync (P10).
+func TestRecordsSinceReturnsOnlyNewRecords(t *testing.T) {
 	m := newCopyingMirror(t)
 	want := func(cursor uint64, tags ...string) uint64 {
 		t.Helper()
@@ -101,7 +101,7 @@ func TestRecordsSinceIsIncremental(t *testing.T) {
 }
 
 // The number of entries copied from other servers is bounded, and the oldest entries are evicted first (P4).
-func TestCopyTableEvictsOldest(t *testing.T) {
+func TestCopiedEntriesAreEvictedOldestFirst(t *testing.T) {
 	var table copyTable
 	for age := range maxCopies + 1 {
 		table.set(cacheKey{n: age}, entry{At: time.Unix(int64(-age), 0)})
@@ -110,29 +110,29 @@ func TestCopyTableEvictsOldest(t *testing.T) {
 	_, hasNewest := table.get(cacheKey{n: 0})
 	_, hasOldest := table.get(cacheKey{n: maxCopies})
 	if size := len(table.keys()); size > 100_000 || !hasNewest || hasOldest {
-		t.Errorf("table size = %d, has newest = %v, has oldest = %v; want at most 100000, true, false",
+		t.Errorf("table has %d entries, newest kept = %v, oldest kept = %v; want at most 100000, true, false",
 			size, hasNewest, hasOldest)
 	}
 }
 
 // An entry copied from another server does not replace a local entry unless it adds information (P16, P17).
-func TestSupersedesIgnoresRedundantCopy(t *testing.T) {
+func TestCopiedEntryIsIgnoredIfRedundant(t *testing.T) {
 	tag := tagKey("latest")
 	private := entryOf("1", time.Minute)
 	private.Private = true
 	private.MediaType = oci.MediaTypeOCIManifest
 
 	if supersedes(tag, goneEntry(rejectedAnonymous, time.Now()), private) {
-		t.Error("supersedes(anonymous rejection, private tag) = true; want false")
+		t.Error("copied rejection of an anonymous request replaced a private tag's entry; want the entry kept")
 	}
 	if supersedes(digestKey(tag.repo, private.Digest), entryOf("1", 0), entryOf("1", 30*time.Minute)) {
-		t.Error("supersedes(equivalent link, fresh link) = true; want false")
+		t.Error("copied entry replaced a fresh local entry for the same digest; want the local entry kept")
 	}
 }
 
-// A blob link copied from another server is written to disk when it is used, so that it survives a restart. It is not
-// added to the journal, so other servers do not copy it back (P6, P15).
-func TestPersistBlobLinkOnUseSkipsJournal(t *testing.T) {
+// A blob link records that a repository contains a blob. A link copied from another server is written to disk when it
+// is used, so that it survives a restart, but it is not sent back to other servers (P6, P15).
+func TestCopiedBlobLinkIsSavedOnUseButNotResent(t *testing.T) {
 	m := newTestMirror(t)
 	e := entryOf("layer", time.Minute)
 	e.Private = true
@@ -146,25 +146,25 @@ func TestPersistBlobLinkOnUseSkipsJournal(t *testing.T) {
 
 	for _, k := range []cacheKey{link, privateBlobKey(e.Digest)} {
 		if got, _ := m.cache.stored(k); !got.Private || !got.At.Equal(e.At) {
-			t.Errorf("stored(%s) = %+v; want a private entry with timestamp %v", k, got, e.At)
+			t.Errorf("record on disk for %s = %+v; want a private entry with timestamp %v", k, got, e.At)
 		}
 	}
 	if got, ok := m.cache.stored(tag); ok {
-		t.Errorf("stored(%s) = %+v; want no record", tag, got)
+		t.Errorf("record on disk for copied tag %s = %+v; want no record", tag, got)
 	}
 	if _, next := m.RecordsSince(cursor); next != cursor {
-		t.Errorf("the journal has %d new keys; want none", next-cursor)
+		t.Errorf("using copied entries queued %d records for other servers; want none", next-cursor)
 	}
 
 	m.store.DropRecord(link.record())
 	m.names.cached(link, withCredentials)
 	if !m.store.HasRecord(link.record()) {
-		t.Error("HasRecord() = false after using a link whose record was evicted; want true")
+		t.Error("evicted blob link is not on disk after it was used again; want it saved again")
 	}
 }
 
-// Persisting a copied blob link must not restore a link that is being removed concurrently.
-func TestPersistBlobLinkDoesNotUndoRemove(t *testing.T) {
+// Saving a cache entry that was copied from another server must not bring it back if it is being removed concurrently.
+func TestCopiedBlobLinkIsNotSavedAfterRemoval(t *testing.T) {
 	c := newCopyingMirror(t).cache
 	e := entryOf("layer", time.Minute)
 	k := blobKey(testRepo, e.Digest)
@@ -177,14 +177,14 @@ func TestPersistBlobLinkDoesNotUndoRemove(t *testing.T) {
 		group.Wait()
 
 		if got, ok := c.get(k); ok {
-			t.Fatalf("get after remove = %+v; want no entry", got)
+			t.Fatalf("cached entry after a concurrent save and removal = %+v; want no entry", got)
 		}
 	}
 }
 
 // If the local clock is behind, stored records appear to be from the future. Such records keep their timestamps and
 // are not sent to other servers (P16).
-func TestFutureRecordIsNotSentOrRewritten(t *testing.T) {
+func TestFutureDatedRecordIsNotSharedOrRewritten(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		m := newCopyingMirror(t)
 		future := entryOf("1", -time.Hour)
@@ -196,13 +196,14 @@ func TestFutureRecordIsNotSentOrRewritten(t *testing.T) {
 		m.cache.setCopy(served, entryOf("older", 24*time.Hour))
 		e, _ := m.cache.get(served)
 		if age := e.forPeer().Age; e.Digest != future.Digest || age > 0 {
-			t.Errorf("get() after copying a day-old entry = %+v with age %v; want %s with age 0", e, age, future.Digest)
+			t.Errorf("cached entry after copying a day-old entry = %+v with age %v; want digest %s with age 0",
+				e, age, future.Digest)
 		}
 
 		e.retryAt = time.Now().Add(retryAfter) // simulate a failed refresh during an outage
 		m.cache.set(served, e)
 		if got, _ := m.cache.get(served); !got.isStale() {
-			t.Errorf("get() after a failed refresh = %+v; want a stale entry", got)
+			t.Errorf("cached entry after a failed refresh = %+v; want a stale entry", got)
 		}
 
 		records, _ := m.RecordsSince(0)
@@ -212,19 +213,20 @@ func TestFutureRecordIsNotSentOrRewritten(t *testing.T) {
 
 		m.cache.setCopy(denied, goneEntry(rejectedAnonymous, time.Now().Add(-time.Minute)))
 		if got, _ := m.cache.get(denied); !got.Gone {
-			t.Errorf("get() after copying a rejection = %+v; want Gone = true", got)
+			t.Errorf("cached entry after copying an upstream rejection from another server = %+v; want Gone = true",
+				got)
 		}
 
 		time.Sleep(2 * time.Hour)
 		if got, _ := m.cache.get(served); got.Digest != future.Digest || !got.At.Equal(future.At) {
-			t.Errorf("get after the clock has caught up = %+v; want %+v", got, future)
+			t.Errorf("cached entry after the clock reached its timestamp = %+v; want %+v", got, future)
 		}
 	})
 }
 
 // An entry copied from another server overrides a local record with a future timestamp. Once the clock is corrected,
 // the newer of the two is used (P16).
-func TestFutureRecordAfterClockCorrection(t *testing.T) {
+func TestFutureDatedRecordIsReevaluatedAfterClockFix(t *testing.T) {
 	for trueAge, want := range map[time.Duration]string{time.Minute: "own", 30 * time.Minute: "copy"} {
 		c := newCopyingMirror(t).cache
 		k := tagKey("latest")
@@ -233,12 +235,13 @@ func TestFutureRecordAfterClockCorrection(t *testing.T) {
 
 		c.setCopy(k, entryOf("copy", 10*time.Minute))
 		if got, _ := c.get(k); got.Digest != entryOf("copy", 0).Digest {
-			t.Errorf("get() before the clock correction = %+v; want the copied entry", got)
+			t.Errorf("cached entry before the clock correction = %+v; want the entry copied from another server", got)
 		}
 
 		disk.write(k, entryOf("own", trueAge)) // simulate correcting the clock
 		if got, _ := c.get(k); got.Digest != entryOf(want, 0).Digest {
-			t.Errorf("get() with a local record that is %v old = %+v; want the %q entry", trueAge, got, want)
+			t.Errorf("after the clock correction, with a local record %v old: cached entry = %+v; want the %q entry",
+				trueAge, got, want)
 		}
 	}
 }

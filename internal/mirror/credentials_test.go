@@ -23,7 +23,7 @@ func newTestCredentials(t *testing.T) *ClientCredentials {
 }
 
 // Tokens and passwords have separate limits, so one client's tokens cannot evict another client's password.
-func TestCredentialsTokensDoNotEvictPasswords(t *testing.T) {
+func TestClientTokensDoNotEvictCachedPasswords(t *testing.T) {
 	c := newTestCredentials(t)
 	repo := oci.Repository{Upstream: "registry.test", Path: "team/app"}
 	c.add(repo, "Basic alice")
@@ -33,7 +33,7 @@ func TestCredentialsTokensDoNotEvictPasswords(t *testing.T) {
 	}
 	got := c.list(repo)
 	if !slices.Contains(got, "Basic alice") || len(got) != 1+maxCredentialsPerKind || got[0] != "Bearer 99" {
-		t.Errorf("list() after adding 100 tokens has %d credentials; want the newest %d tokens and alice's password",
+		t.Errorf("%d credentials are cached after adding 100 tokens; want the newest %d tokens and alice's password",
 			len(got), maxCredentialsPerKind)
 	}
 
@@ -41,6 +41,6 @@ func TestCredentialsTokensDoNotEvictPasswords(t *testing.T) {
 		c.add(repo, upstream.Secret(fmt.Sprint("Basic ", i)))
 	}
 	if got = c.list(repo); len(got) != 2*maxCredentialsPerKind {
-		t.Errorf("list() after adding 10 passwords has %d credentials; want %d", len(got), 2*maxCredentialsPerKind)
+		t.Errorf("%d credentials are cached after adding 10 passwords; want %d", len(got), 2*maxCredentialsPerKind)
 	}
 }

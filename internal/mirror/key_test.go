@@ -8,7 +8,7 @@ import (
 	"github.com/pullonce/pullonce/transfer/tracker"
 )
 
-func TestKeyOfRejectsWrongReferenceType(t *testing.T) {
+func TestCacheKeyRejectsWrongReferenceType(t *testing.T) {
 	digest := oci.Reference{Digest: oci.FromBytes(oci.SHA256, nil)}
 	for kind, ref := range map[tracker.Kind]oci.Reference{
 		tracker.ResolveTag:    digest,
@@ -18,7 +18,8 @@ func TestKeyOfRejectsWrongReferenceType(t *testing.T) {
 	} {
 		_, err := keyOf(tracker.Query{Kind: kind, Repository: testRepo, Reference: ref})
 		if !errors.Is(err, oci.ErrNotFound) {
-			t.Errorf("keyOf(kind %d, %q) = %v; want ErrNotFound", kind, ref, err)
+			t.Errorf("building a cache key for query kind %d and reference %q returned %v; want ErrNotFound",
+				kind, ref, err)
 		}
 	}
 }

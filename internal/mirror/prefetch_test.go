@@ -58,13 +58,13 @@ func TestPrefetchLimitsRecordedLayers(t *testing.T) {
 	listed := recent[0].listed
 	next, _ := p.layersAfter(repo, listed[20].Digest)
 	if got := p.largeLayers(next); !slices.Equal(got, listed[21:21+layersAhead]) {
-		t.Errorf("largeLayers() returned %d layers; want the %d layers that follow the requested layer",
+		t.Errorf("selected %d layers to prefetch; want the %d layers that follow the requested layer",
 			len(got), layersAhead)
 	}
 }
 
-// Descriptor strings can be very long, so they are not kept in memory when a served manifest is recorded.
-func TestPrefetchDiscardsDescriptorStrings(t *testing.T) {
+// The prefetcher must not keep a manifest's layer media types and URLs in memory, because they can be very long.
+func TestPrefetchDoesNotRetainLongManifestFields(t *testing.T) {
 	p := newPrefetcher(&resolver{served: newServedManifests()}, nil)
 	defer p.stop()
 
@@ -85,6 +85,6 @@ func TestPrefetchDiscardsDescriptorStrings(t *testing.T) {
 		t.Errorf("recorded manifest is %d bytes when formatted; want at most 4 KiB", got)
 	}
 	if got := p.served.sizeOf(repo, layer); got != 7 {
-		t.Errorf("sizeOf(layer) = %d; want 7", got)
+		t.Errorf("recorded layer size = %d; want 7", got)
 	}
 }

@@ -32,7 +32,7 @@ func TestSharedRequestSurvivesCallerTimeout(t *testing.T) {
 		}{{impatient, context.DeadlineExceeded}, {t.Context(), nil}, {t.Context(), nil}} {
 			callers.Go(func() {
 				if _, err := share(c.ctx, s, "key", request); !errors.Is(err, c.want) {
-					t.Errorf("share() error = %v; want %v", err, c.want)
+					t.Errorf("caller of a shared request got error %v; want %v", err, c.want)
 				}
 			})
 		}
@@ -43,7 +43,7 @@ func TestSharedRequestSurvivesCallerTimeout(t *testing.T) {
 		}
 
 		if v, err := share(t.Context(), s, "key", request); v != "answer" || err != nil || calls != 2 {
-			t.Errorf(`share() after the first request completed = %v, %v with %d requests; want "answer", nil with 2`,
+			t.Errorf(`later caller got %v, %v after %d requests in total; want "answer" from a second request`,
 				v, err, calls)
 		}
 	})
@@ -58,7 +58,8 @@ func TestSharedRequestTimesOut(t *testing.T) {
 			return 0, ctx.Err()
 		})
 		if !errors.Is(err, context.DeadlineExceeded) || time.Since(start) != time.Minute {
-			t.Errorf("share() = %v after %v; want DeadlineExceeded after 1m", err, time.Since(start))
+			t.Errorf("hanging shared request returned %v after %v; want DeadlineExceeded after 1m",
+				err, time.Since(start))
 		}
 	})
 }
@@ -96,7 +97,7 @@ func TestSharedRequestsFinishBeforeStopReturns(t *testing.T) {
 		}
 
 		if _, err := share[int](t.Context(), s, "three", nil); !errors.Is(err, transfer.ErrStopped) {
-			t.Errorf("share after stop = %v; want %v", err, transfer.ErrStopped)
+			t.Errorf("starting a shared request after stop() returned %v; want %v", err, transfer.ErrStopped)
 		}
 		s.stop() // calling stop again must be safe
 	})

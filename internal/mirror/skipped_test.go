@@ -11,7 +11,7 @@ import (
 )
 
 // Marking an index as recently used visits at most 128 child manifests and does not descend into nested indexes.
-func TestTouchImageLimitsIndexTraversal(t *testing.T) {
+func TestMarkingIndexAsUsedLimitsTraversal(t *testing.T) {
 	names := newTestMirror(t).access.names
 	putIndex := func(note string, children ...oci.Descriptor) oci.Descriptor {
 		raw, err := json.Marshal(map[string]any{"schemaVersion": 2, "manifests": children, "note": note})
@@ -37,17 +37,17 @@ func TestTouchImageLimitsIndexTraversal(t *testing.T) {
 	stop()
 	s.touchImage(stopped, root.Digest)
 	if s.touched.Has(last.Digest) {
-		t.Error("touchImage touched a child manifest after its context was cancelled")
+		t.Error("child manifest was marked as used after the context was cancelled; want it skipped")
 	}
 
 	s.touchImage(t.Context(), root.Digest)
 	if !s.touched.Has(last.Digest) {
-		t.Error("touchImage skipped child manifest 128; want the first 128 touched")
+		t.Error("child manifest 128 was not marked as used; want the first 128 marked")
 	}
 	if s.touched.Has(excess.Digest) {
-		t.Error("touchImage touched child manifest 129; want only the first 128 touched")
+		t.Error("child manifest 129 was marked as used; want only the first 128 marked")
 	}
 	if s.touched.Has(grandchild.Digest) {
-		t.Error("touchImage descended into a nested index; want only direct children touched")
+		t.Error("child of a nested index was marked as used; want only direct children marked")
 	}
 }

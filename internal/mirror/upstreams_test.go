@@ -10,7 +10,7 @@ import (
 	"github.com/pullonce/pullonce/internal/upstream"
 )
 
-func TestConnectionsLimitPerUpstream(t *testing.T) {
+func TestConnectionLimitIsPerUpstream(t *testing.T) {
 	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
 		_, _ = w.Write([]byte("0123456789")) // ignore the Range header
 	}))

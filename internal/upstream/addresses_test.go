@@ -26,7 +26,7 @@ func proxiedClient(t *testing.T, handler http.HandlerFunc, change func(*upstream
 	})
 }
 
-// A public upstream cannot use a redirect or a challenge to make the node connect to an internal address.
+// A public upstream cannot use a redirect or a token service URL to make the node connect to an internal address.
 func TestAddressGuardBlocksInternalHosts(t *testing.T) {
 	internal := serve(t, func(w http.ResponseWriter, _ *http.Request) { _, _ = w.Write([]byte(`{"token":"t"}`)) })
 	localhostURL := strings.Replace(internal.URL, "127.0.0.1", "localhost", 1)
@@ -48,7 +48,7 @@ func TestAddressGuardBlocksInternalHosts(t *testing.T) {
 			c := proxiedClient(t, handler, nil)
 			_, err := fetch(t.Context(), c, digestOf(nil), 0, -1)
 			if !errors.Is(err, oci.ErrUnavailable) || !strings.Contains(err.Error(), "internal address") {
-				t.Errorf("fetch() = %v; want ErrUnavailable that mentions an internal address", err)
+				t.Errorf("download returned %v; want ErrUnavailable that mentions an internal address", err)
 			}
 			if n := c.Stats().Retries; n != 0 {
 				t.Errorf("Stats().Retries = %d for a blocked address; want 0", n)

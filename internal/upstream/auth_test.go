@@ -30,7 +30,8 @@ func TestCredentialsSentOnlyWithinDomain(t *testing.T) {
 		a := &registry{cfg: Config{AuthRealm: "https://tokens.example/token"}, base: base}
 
 		if got := a.maySendCredentialsTo(realm); got != row.want {
-			t.Errorf("registry %s: maySendCredentialsTo(%s) = %v; want %v", row.base, row.realm, got, row.want)
+			t.Errorf("registry %s with token service %s: credentials allowed = %v; want %v",
+				row.base, row.realm, got, row.want)
 		}
 	}
 }
@@ -44,7 +45,8 @@ func TestConfigDerivesBaseURL(t *testing.T) {
 	} {
 		base, _, err := parseBase(Config{Name: row.name, URL: row.url}.address())
 		if err != nil || base.String() != row.want {
-			t.Errorf("parseBase() for name %q and URL %q = %v, %v; want %s", row.name, row.url, base, err, row.want)
+			t.Errorf("base URL for upstream name %q and URL %q = %v, %v; want %s",
+				row.name, row.url, base, err, row.want)
 		}
 	}
 }

@@ -86,7 +86,7 @@ func benchmarkBlob(b *testing.B, cfg upstream.Config, size int64, readSize int) 
 	b.ReportMetric(float64(reads)/gib, "reads/GiB")
 }
 
-// startZeroServer starts a server that responds to every request with size zero bytes. It uses TLS if config is set.
+// startZeroServer starts a server whose responses are size bytes long and all zeros. It uses TLS if config is set.
 func startZeroServer(tb testing.TB, config *tls.Config, size int64) (address string) {
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {

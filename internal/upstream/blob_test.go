@@ -13,7 +13,7 @@ import (
 )
 
 // StatBlob falls back to GET if the CDN rejects HEAD because the URL is signed only for GET.
-func TestStatBlobWithGetOnlySignedURL(t *testing.T) {
+func TestStatBlobFallsBackToGetForSignedURL(t *testing.T) {
 	cdn := serve(t, func(w http.ResponseWriter, q *http.Request) {
 		if q.Method != http.MethodGet {
 			w.WriteHeader(http.StatusForbidden)
@@ -48,13 +48,13 @@ func TestRedirectCacheDropsUnreachableCDN(t *testing.T) {
 		t.Fatal(err)
 	}
 	if err := get(); err != nil || len(r.requests()) != 1 || len(oldCDN.requests()) != 2 {
-		t.Fatalf("second fetch() = %v after %d registry and %d CDN requests; want nil after 1 and 2",
+		t.Fatalf("second download returned %v after %d registry and %d CDN requests; want success after 1 and 2",
 			err, len(r.requests()), len(oldCDN.requests()))
 	}
 
 	if body, err := c.Stream(t.Context(), "library/other", digestOf([]byte("data")), 0, -1); err != nil ||
 		len(r.requests()) != 2 {
-		t.Fatalf("Stream() from another repository = %v after %d registry requests; want nil after 2",
+		t.Fatalf("download from another repository returned %v after %d registry requests; want success after 2",
 			err, len(r.requests()))
 	} else {
 		_ = body.Close()
@@ -63,7 +63,7 @@ func TestRedirectCacheDropsUnreachableCDN(t *testing.T) {
 	oldCDN.Close()
 	target = newCDN.URL
 	if err := get(); err != nil {
-		t.Errorf("fetch() with the cached CDN down = %v; want nil", err)
+		t.Errorf("download with the cached CDN down returned %v; want success", err)
 	}
 	if len(r.requests()) != 3 || len(newCDN.requests()) != 1 {
 		t.Errorf("registry received %d requests and the new CDN received %d; want 3 and 1",
@@ -158,7 +158,8 @@ func TestStreamRejectsTruncatedRange(t *testing.T) {
 
 		got, err := fetch(t.Context(), client(t, r.URL, nil), digestOf(nil), 100, 10)
 		if !errors.Is(err, oci.ErrUnavailable) {
-			t.Errorf("fetch() with %d of 10 bytes sent = %d bytes, %v; want ErrUnavailable", sent, len(got), err)
+			t.Errorf("when the server sent %d of 10 bytes, the download returned %d bytes, %v; want ErrUnavailable",
+				sent, len(got), err)
 		}
 	}
 }

@@ -13,7 +13,7 @@ import (
 	"github.com/pullonce/pullonce/test/hub"
 )
 
-func TestChallengeMatchesUpstreamAuth(t *testing.T) {
+func TestChallengeMatchesUpstreamAuthScheme(t *testing.T) {
 	h, private, _ := startAuthHub(t, nil)
 	c := client(t, h.URL(), nil)
 	if got := c.Challenge(secretRepo); got != "" {
@@ -43,14 +43,14 @@ func TestChallengeMatchesUpstreamAuth(t *testing.T) {
 	}
 }
 
-// Some registries hide private repositories by responding with 404 instead of a challenge. The client must discover
-// that it needs to send credentials.
+// The client must discover that it needs credentials even if the registry hides private repositories by responding
+// with 404 instead of 401.
 func TestCredentialsSentForHiddenRepository(t *testing.T) {
 	h, private, _ := startAuthHub(t, func(cfg *hub.Config) { cfg.Basic, cfg.Hide = true, true })
 	c := client(t, h.URL(), func(cfg *upstream.Config) { cfg.Credentials = []upstream.Rule{rule(t, "*")} })
 
 	if err := read(t.Context(), c, secretRepo, private); err != nil {
-		t.Errorf("read() as the farm = %v; want nil", err)
+		t.Errorf("download with the farm's credentials failed: %v", err)
 	}
 
 	for who, identity := range map[string]upstream.Identity{
@@ -58,7 +58,7 @@ func TestCredentialsSentForHiddenRepository(t *testing.T) {
 		"user without access": upstream.ClientIdentity(basicOf("bob", "b")),
 	} {
 		if err := read(t.Context(), c.As(identity), secretRepo, private); !errors.Is(err, oci.ErrNameUnknown) {
-			t.Errorf("read() as %s = %v; want ErrNameUnknown", who, err)
+			t.Errorf("download as %s returned %v; want ErrNameUnknown", who, err)
 		}
 	}
 
@@ -71,7 +71,7 @@ func TestCredentialsSentForHiddenRepository(t *testing.T) {
 
 	for range 5 {
 		if err := read(t.Context(), c, repo, private); !errors.Is(err, oci.ErrNotFound) {
-			t.Errorf("read(missing blob) = %v; want ErrNotFound", err)
+			t.Errorf("download of a missing blob returned %v; want ErrNotFound", err)
 		}
 	}
 	if n := len(plain.requests()); n != 6 {
@@ -94,7 +94,7 @@ func TestReloadDropsTokensAndRedirects(t *testing.T) {
 	source.set("new")
 	h.Reset()
 	if err := read(t.Context(), c, secretRepo, private); err != nil || h.Stats().TokenRequests != 0 {
-		t.Errorf("read() before Reload = %v with %d token requests; want nil with 0",
+		t.Errorf("download before Reload returned %v after %d token requests; want success with the cached token",
 			err, h.Stats().TokenRequests)
 	}
 
@@ -102,7 +102,7 @@ func TestReloadDropsTokensAndRedirects(t *testing.T) {
 		t.Fatal(err)
 	}
 	if err := read(t.Context(), c, secretRepo, private); err != nil {
-		t.Errorf("read() after Reload = %v; want nil", err)
+		t.Errorf("download after Reload returned %v; want success", err)
 	}
 	if s := h.Stats(); s.ByUser["ann"].Tokens != 1 || s.Redirects != 1 || s.Challenges != 0 {
 		t.Errorf("registry stats after Reload = %+v; want 1 token, 1 redirect and no challenges", s)

@@ -15,7 +15,7 @@ import (
 	"github.com/pullonce/pullonce/test/hub"
 )
 
-func TestClientReusesChallengeAndRedirect(t *testing.T) {
+func TestClientCachesAuthChallengeAndRedirect(t *testing.T) {
 	h := startHub(t, hub.Config{})
 	d, data := putBlob(t, h, repo, 3<<20)
 	other, _ := putManifest(t, h, "library/other", "1")
@@ -67,7 +67,8 @@ func TestTokenSharedByParallelRequests(t *testing.T) {
 	for range 16 {
 		all.Go(func() {
 			if got, err := fetch(t.Context(), c, d, 0, -1); err != nil || len(got) != len(data) {
-				t.Errorf("fetch() = %d bytes, %v; want %d bytes, nil", len(got), err, len(data))
+				t.Errorf("parallel download returned %d bytes, %v; want %d bytes and no error",
+					len(got), err, len(data))
 			}
 		})
 	}
@@ -123,7 +124,7 @@ func TestCredentialsRequiredForPrivateRepo(t *testing.T) {
 	} {
 		_, err := fetch(t.Context(), c, d, 0, -1)
 		if !errors.Is(err, oci.ErrUnauthorized) && !errors.Is(err, oci.ErrDenied) {
-			t.Errorf("fetch() as %s = %v; want ErrUnauthorized or ErrDenied", who, err)
+			t.Errorf("download as %s returned %v; want ErrUnauthorized or ErrDenied", who, err)
 		}
 	}
 }
@@ -148,7 +149,7 @@ func TestRedirectRenewedAfterExpiry(t *testing.T) {
 
 	h.MustFault(hub.Fault{Kind: hub.Redirect, Do: hub.Expired, Count: 1})
 	if _, err := fetch(t.Context(), c, d, 0, -1); err != nil {
-		t.Errorf("fetch() after a redirect to an expired URL = %v; want nil", err)
+		t.Errorf("download after a redirect to an expired URL returned %v; want success", err)
 	}
 	if n := h.Stats().Redirects; n != 4 {
 		t.Errorf("3 downloads needed %d redirects; want 4, including the expired redirect", n)
@@ -157,7 +158,7 @@ func TestRedirectRenewedAfterExpiry(t *testing.T) {
 	h.MustFault(hub.Fault{Kind: hub.Redirect, Do: hub.Expired})
 	expireCached()
 	if _, err := fetch(t.Context(), c, d, 0, -1); !errors.Is(err, oci.ErrUnavailable) || errors.Is(err, oci.ErrDenied) {
-		t.Errorf("fetch when all redirects have expired = %v; want ErrUnavailable", err)
+		t.Errorf("download when all redirects have expired returned %v; want ErrUnavailable", err)
 	}
 }
 
@@ -216,7 +217,8 @@ func TestStreamWithoutRangeSupport(t *testing.T) {
 		t.Fatal(err)
 	}
 	if got, err := io.ReadAll(tail); err != nil || !bytes.Equal(got, data[1000:]) || tail.End() != int64(len(data)) {
-		t.Errorf("ReadAll() = %d bytes, %v with End() = %d; want the blob from offset 1000", len(got), err, tail.End())
+		t.Errorf("stream returned %d bytes (error: %v) and ends at offset %d; want the blob from offset 1000",
+			len(got), err, tail.End())
 	}
 	_ = tail.Close()
 	if got := c.Stats().Reread; got != 1000 {
@@ -330,7 +332,7 @@ func TestNewSucceedsWhileUpstreamIsDown(t *testing.T) {
 		t.Fatal(err)
 	}
 	if _, err := fetch(t.Context(), c, d, 0, -1); err != nil {
-		t.Errorf("fetch() after the upstream recovered = %v; want nil", err)
+		t.Errorf("download after the upstream recovered returned %v; want success", err)
 	}
 }
 

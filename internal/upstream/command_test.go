@@ -13,7 +13,7 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-func TestRunProgramTimeoutKillsProcessGroup(t *testing.T) {
+func TestCredentialProgramTimeoutKillsProcessGroup(t *testing.T) {
 	pids := filepath.Join(t.TempDir(), "pids")
 	program := []string{"sh", "-c", `sleep 300 & echo $! $$ >"$0"; wait`, pids}
 
@@ -25,7 +25,8 @@ func TestRunProgramTimeoutKillsProcessGroup(t *testing.T) {
 		took := time.Since(began)
 		want := fmt.Sprint("no response within ", timeout)
 		if err == nil || !strings.Contains(err.Error(), want) || took >= 300*time.Second {
-			t.Fatalf("runProgram() = %v after %v; want a timeout error after %v", err, took, timeout)
+			t.Fatalf("hanging credential program returned %v after %v; want a timeout error after %v",
+				err, took, timeout)
 		}
 		raw, _ = os.ReadFile(pids)
 	}
@@ -39,7 +40,7 @@ func TestRunProgramTimeoutKillsProcessGroup(t *testing.T) {
 	}
 }
 
-func TestRunProgramKillsLeftoverChildren(t *testing.T) {
+func TestCredentialProgramLeavesNoChildProcesses(t *testing.T) {
 	out, err := runProgram(t.Context(), 10*time.Second, []string{"sh", "-c", `sleep 60 & echo $!`}, "")
 	if err != nil {
 		t.Fatal(err)
@@ -77,7 +78,7 @@ func TestIdentityCachesAreBounded(t *testing.T) {
 	for i := range 2000 {
 		view := c.As(ClientIdentity(Secret(fmt.Sprintf("Bearer client-%d", i))))
 		if view.clientAuthorizer != c.As(ClientIdentity(Secret(fmt.Sprintf("Bearer client-%d", i)))).clientAuthorizer {
-			t.Fatal("As() returned different authorizers for the same identity; want the cached authorizer")
+			t.Fatal("using the same client identity twice created two authorizers; want the first one reused")
 		}
 
 		for j := range 100 {
@@ -103,7 +104,7 @@ func TestIdentityCachesAreBounded(t *testing.T) {
 	}
 }
 
-func TestRunProgramStripsDaemonEnvVars(t *testing.T) {
+func TestCredentialProgramDoesNotInheritDaemonEnvVars(t *testing.T) {
 	t.Setenv("P2PD_TRUST_JOIN_TOKEN", "secret")
 	t.Setenv("P2PD_", "secret")
 	t.Setenv("OTHER_P2PD_SETTING", "kept")

@@ -36,10 +36,11 @@ func TestWebPageRejectedUnlessDigestMatches(t *testing.T) {
 			t.Errorf("StatBlob() with web page %q = %d, %v; want ErrUnavailable", page.text, size, err)
 		}
 		if _, err := fetch(t.Context(), c, other, 0, -1); !errors.Is(err, oci.ErrUnavailable) {
-			t.Errorf("fetch() with web page %q = %v; want ErrUnavailable", page.text, err)
+			t.Errorf("download that received web page %q returned %v; want ErrUnavailable", page.text, err)
 		}
 		if got, err := fetch(t.Context(), c, own, 0, -1); err != nil || string(got) != page.text {
-			t.Errorf("fetch(digest of %q) = %q, %v; want the same content", page.text, got, err)
+			t.Errorf("download of a blob whose real content is %q returned %q, %v; want the same content",
+				page.text, got, err)
 		}
 		if raw, _, err := c.Referrers(t.Context(), repo, other, ""); !errors.Is(err, oci.ErrUnavailable) {
 			t.Errorf("Referrers() with web page %q = %q, %v; want ErrUnavailable", page.text, raw, err)
@@ -104,7 +105,7 @@ func TestReferrersEmptyForMissingSubject(t *testing.T) {
 	}
 }
 
-func TestTagsCursorPaginationUsesLargePages(t *testing.T) {
+func TestTagsUsesLargePagesIfUpstreamPaginatesByCursor(t *testing.T) {
 	var all []string
 	for i := range 2000 {
 		all = append(all, strconv.Itoa(i))
@@ -123,7 +124,7 @@ func TestTagsCursorPaginationUsesLargePages(t *testing.T) {
 	raw, _, err := client(t, r.URL, nil).Tags(t.Context(), repo, 1, "")
 	var got struct{ Tags []string }
 	if err != nil || json.Unmarshal(raw, &got) != nil || !slices.Equal(got.Tags, all) || len(r.requests()) > 21 {
-		t.Errorf("Tags with n=1 = %d tags, %v, after %d requests; want %d after at most 21",
+		t.Errorf("Tags() with page size 1 returned %d tags, %v after %d requests; want %d tags in at most 21 requests",
 			len(got.Tags), err, len(r.requests()), len(all))
 	}
 }

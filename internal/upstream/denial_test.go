@@ -10,7 +10,7 @@ import (
 	"github.com/pullonce/pullonce/internal/upstream"
 )
 
-func TestResolveSkipsGetAfterScopeDenial(t *testing.T) {
+func TestResolveSkipsGetFallbackOnInsufficientScope(t *testing.T) {
 	const (
 		scope   = "insufficient_scope"
 		invalid = "invalid_token"
@@ -18,7 +18,7 @@ func TestResolveSkipsGetAfterScopeDenial(t *testing.T) {
 	for name, tc := range map[string]struct {
 		host     string
 		user     string
-		problems []string // error codes that the registry returns in its first challenges
+		problems []string // WWW-Authenticate error codes in the registry's first responses
 		wantErr  error
 		wantGets int
 	}{
@@ -53,7 +53,8 @@ func TestResolveSkipsGetAfterScopeDenial(t *testing.T) {
 				_, _, err := c.Resolve(t.Context(), repo, "1", nil)
 				gets := r.count("request " + tc.host + " GET")
 				if !errors.Is(err, tc.wantErr) || gets != tc.wantGets {
-					t.Errorf("Resolve = %v after %d GET requests; want %v after %d", err, gets, tc.wantErr, tc.wantGets)
+					t.Errorf("Resolve() returned error %v after %d GET requests; want error %v after %d GET requests",
+						err, gets, tc.wantErr, tc.wantGets)
 				}
 			})
 		})

@@ -168,8 +168,9 @@ func serveBlob(w http.ResponseWriter, _ *http.Request) {
 	fmt.Fprint(w, "data")
 }
 
-// net/http replays a failed request on each idle connection, and Stats.Requests does not count the replays (P17).
-func TestResetConnectionsLimitReplays(t *testing.T) {
+// A CDN that resets every connection must receive a bounded number of requests (P17). The test counts them on the
+// server, because net/http silently retries a failed request on each idle connection.
+func TestConnectionResetsCauseBoundedRetries(t *testing.T) {
 	withDistantRegistry(t, func(t *testing.T, r *distantRegistry) {
 		c := r.client()
 		download := func(blobs int) {

@@ -38,12 +38,13 @@ func TestErrorsIncludeHostWithoutURL(t *testing.T) {
 
 				err := read(t.Context(), c, repo, digestOf(nil))
 				if !errors.Is(err, oci.ErrUnavailable) {
-					t.Fatalf("download = %v; want ErrUnavailable", err)
+					t.Fatalf("download returned %v; want ErrUnavailable", err)
 				}
 
 				for what, got := range map[string]string{"error": err.Error(), "Stats.Problem": c.Stats().Problem} {
 					if strings.Count(got, tc.want) != 1 || strings.Contains(got, "secret") {
-						t.Errorf("%s = %q; want %q once, and no path or query", what, got, tc.want)
+						t.Errorf("%s = %q; want it to contain %q exactly once and no URL path or query",
+							what, got, tc.want)
 					}
 				}
 				if got := r.count("dial sso.test"); got != 0 {

@@ -7,7 +7,8 @@ import (
 	"time"
 )
 
-// FuzzChallenges checks that parsed challenges are limited in size and are unchanged by formatting and reparsing.
+// FuzzChallenges checks that parsed WWW-Authenticate challenges are limited in size and are unchanged by formatting and
+// reparsing.
 func FuzzChallenges(f *testing.F) {
 	f.Add(`Bearer realm="https://auth.docker.io/token",service="registry.docker.io",scope="repository:a/b:pull"`)
 	f.Add(`Basic realm="a\"b", Negotiate abc==, Bearer realm=x`)
@@ -36,10 +37,11 @@ func FuzzChallenges(f *testing.F) {
 				continue
 			}
 			if strings.ContainsAny(written, "\r\n\x00") {
-				t.Fatalf("header() of %+v = %q; want no CR, LF or NUL", c, written)
+				t.Fatalf("challenge %+v was formatted as %q; want no CR, LF or NUL", c, written)
 			}
 			if again := parseChallenges([]string{written}); len(again) != 1 || again[0] != c {
-				t.Fatalf("header() of %+v = %q, which parses as %+v; want the original challenge", c, written, again)
+				t.Fatalf("challenge %+v was formatted as %q, which parses as %+v; want the original challenge",
+					c, written, again)
 			}
 		}
 
@@ -119,13 +121,14 @@ func FuzzProgramAnswer(f *testing.F) {
 		creds, err := execSource{user, []string{"x"}}.parse(strings.TrimSpace(text))
 		if err != nil {
 			if len(text) > 20 && strings.Contains(err.Error(), text) {
-				t.Fatalf("parse(%q) = %v; want an error that omits the input", text, err)
+				t.Fatalf("parsing program output %q returned %v; want an error that does not reveal the output",
+					text, err)
 			}
 			return
 		}
 
 		if creds.isZero() || creds.Token != "" && !validToken(string(creds.Token)) {
-			t.Fatalf("parse(%q) = %+v; want usable credentials", text, creds)
+			t.Fatalf("parsing program output %q returned %+v; want usable credentials", text, creds)
 		}
 	})
 }

@@ -22,7 +22,7 @@ func TestParseChallenges(t *testing.T) {
 			{scheme: "basic", realm: "a, b"}, {scheme: "bearer", realm: "c", service: "d"},
 		},
 		`Negotiate, Basic realm="x"`:        {{scheme: "negotiate"}, {scheme: "basic", realm: "x"}},
-		`Negotiate YWJj==, Basic realm="x"`: nil, // For token68 syntax, only the chosen challenge is checked.
+		`Negotiate YWJj==, Basic realm="x"`: nil, // For this header, the loop checks only that Basic is chosen.
 		`Bearer realm=https://auth.example/token,service=reg`: {
 			{scheme: "bearer", realm: "https://auth.example/token", service: "reg"},
 		},

@@ -98,17 +98,18 @@ func TestIdentityDeterminesPermissions(t *testing.T) {
 		} {
 			err := read(t.Context(), farm.As(row.identity), row.path, row.blob)
 			if row.want && err != nil || !row.want && !isAuthError(err) {
-				t.Errorf("basic=%v, %s: read(%s) = %v; want allowed = %v", basic, row.name, row.path, err, row.want)
+				t.Errorf("Basic auth = %v, identity = %s: download from %s returned %v; want access allowed = %v",
+					basic, row.name, row.path, err, row.want)
 			}
 		}
 
 		if err := read(t.Context(), farm, secretRepo, private); err != nil {
-			t.Errorf("read() with the default identity = %v; want success with the farm's credentials", err)
+			t.Errorf("download with the default identity returned %v; want success with the farm's credentials", err)
 		}
 	}
 }
 
-func TestIdentityAnonymousSendsNoCredentials(t *testing.T) {
+func TestAnonymousIdentitySendsNoCredentials(t *testing.T) {
 	var mu sync.Mutex
 	seen := ""
 	var r *registry
@@ -154,7 +155,7 @@ func TestCredentialsUseFirstMatchingRule(t *testing.T) {
 
 	for path, d := range map[string]oci.Digest{secretRepo: private, repo: public} {
 		if err := read(t.Context(), c, path, d); err != nil {
-			t.Errorf("read(%s) = %v; want nil", path, err)
+			t.Errorf("download from repository %s failed: %v", path, err)
 		}
 	}
 	if by := h.Stats().ByUser; by["ann"].Tokens != 1 || by["bob"].Tokens != 1 || by[""].Tokens != 0 {
@@ -198,7 +199,7 @@ func TestClientTokenSentOnlyToRegistry(t *testing.T) {
 
 	err = read(t.Context(), c.As(upstream.ClientIdentity("Bearer another")), repo, digestOf(nil))
 	if !errors.Is(err, oci.ErrUnauthorized) {
-		t.Errorf("read() with an invalid token = %v; want ErrUnauthorized", err)
+		t.Errorf("download with an invalid token returned %v; want ErrUnauthorized", err)
 	}
 
 	for _, q := range r.requests() {
@@ -221,7 +222,8 @@ func TestClientPasswordNotSentToUntrustedRealm(t *testing.T) {
 	for range 2 {
 		err := read(t.Context(), c.As(upstream.ClientIdentity(basicOf("ann", password))), repo, digestOf(nil))
 		if !errors.Is(err, oci.ErrUnauthorized) || strings.Contains(err.Error(), password) {
-			t.Errorf("read() = %v; want ErrUnauthorized without the password", err)
+			t.Errorf("download with an untrusted token service returned %v; want ErrUnauthorized without the password",
+				err)
 		}
 	}
 
@@ -234,7 +236,7 @@ func TestClientPasswordNotSentToUntrustedRealm(t *testing.T) {
 }
 
 // Rejected client credentials do not invalidate the farm's cached token or challenge.
-func TestIdentityAuthFailuresAreIsolated(t *testing.T) {
+func TestRejectedClientDoesNotInvalidateFarmToken(t *testing.T) {
 	h, private, _ := startAuthHub(t, nil)
 	farm := client(t, h.URL(), func(cfg *upstream.Config) { cfg.Credentials = []upstream.Rule{rule(t, "*")} })
 	if err := read(t.Context(), farm, secretRepo, private); err != nil {
@@ -281,7 +283,8 @@ func TestIdentityIsolatesConcurrentClients(t *testing.T) {
 				err := read(t.Context(), c.As(upstream.ClientIdentity(basicOf(name, users[name]))), "of/"+owner,
 					blobs[owner])
 				if owner == name && err != nil || owner != name && !isAuthError(err) {
-					t.Errorf("read() as %s from %s's repository = %v; want access for the owner only", name, owner, err)
+					t.Errorf("download as %s from %s's repository returned %v; want access for the owner only",
+						name, owner, err)
 				}
 			})
 		}
@@ -308,13 +311,14 @@ func TestRedirectCacheIsPerIdentity(t *testing.T) {
 		"forged token":        upstream.ClientIdentity("Bearer x"),
 	} {
 		if err := read(t.Context(), farm.As(identity), secretRepo, private); !isAuthError(err) {
-			t.Errorf("%s: read() after the farm cached a redirect = %v; want an authorization error", name, err)
+			t.Errorf("%s: download after the farm cached a redirect returned %v; want an authorization error",
+				name, err)
 		}
 	}
 
 	before := h.Stats().Redirects
 	if err := read(t.Context(), farm, secretRepo, private); err != nil || h.Stats().Redirects != before {
-		t.Errorf("second read() as the farm = %v with %d new redirects; want nil with 0",
+		t.Errorf("farm's second download returned %v after %d new redirects; want success with the cached redirect",
 			err, h.Stats().Redirects-before)
 	}
 }

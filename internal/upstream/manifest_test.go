@@ -203,7 +203,8 @@ func TestReferrersUsesAPIOrFallbackTag(t *testing.T) {
 
 		got, filtered, err := c.Referrers(t.Context(), repo, subject, "")
 		if err != nil || len(entries(t, got)) != 0 || filtered {
-			t.Errorf("api=%v: initial Referrers() = %s, %v, %v; want an empty index", api, got, filtered, err)
+			t.Errorf("referrers API enabled = %v: Referrers() before any push = %s, %v, %v; want an empty index",
+				api, got, filtered, err)
 		}
 
 		if api {
@@ -225,7 +226,7 @@ func TestReferrersUsesAPIOrFallbackTag(t *testing.T) {
 
 		got, _, err = c.Referrers(t.Context(), repo, subject, "")
 		if err != nil || len(entries(t, got)) != 1 {
-			t.Errorf("api=%v: Referrers() = %s, %v; want 1 entry", api, got, err)
+			t.Errorf("referrers API enabled = %v: Referrers() after one push = %s, %v; want 1 entry", api, got, err)
 		}
 	}
 }

@@ -7,8 +7,9 @@ import (
 	"testing"
 )
 
-// A mirror that serves several registries needs the ns parameter to return the right image (P16).
-func TestNamespaceSentOnlyToOtherHosts(t *testing.T) {
+// Requests to a mirror must name the original registry in the ns query parameter, because the mirror may serve several
+// registries (P16).
+func TestNamespaceParameterSentOnlyToMirrors(t *testing.T) {
 	for _, c := range []struct{ name, url, want string }{
 		{"ghcr.io", "https://mirror.example", "ghcr.io"},
 		{"ghcr.io", "https://mirror.example/cache/v2/", "ghcr.io"},
@@ -33,16 +34,17 @@ func TestNamespaceSentOnlyToOtherHosts(t *testing.T) {
 
 		target := client.registryURL(request{repository: "a/b", path: "tags/list", query: url.Values{"n": {"1"}}})
 		if query := target.Query(); query.Get("ns") != c.want || query.Get("n") != "1" {
-			t.Errorf("request for %s with url %q = %s; want n=1 and ns=%q", c.name, c.url, target, c.want)
+			t.Errorf("upstream %s at %q: request URL = %s; want query parameters n=1 and ns=%q",
+				c.name, c.url, target, c.want)
 		}
 		client.Close()
 	}
 }
 
-func TestNamespaceAllowedInTagPageLink(t *testing.T) {
+func TestNamespaceParameterAllowedInPaginationLink(t *testing.T) {
 	const next = "/v2/a/b/tags/list?n=2&last=v1&ns=ghcr.io"
 	if !isStandardTagPage(next) {
-		t.Errorf("isStandardTagPage(%q) = false; want true", next)
+		t.Errorf("pagination link %q was treated as nonstandard; want its ns parameter accepted", next)
 	}
 }
 

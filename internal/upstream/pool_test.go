@@ -52,8 +52,8 @@ func TestPreconnectSavesRoundTrips(t *testing.T) {
 	})
 }
 
-// net/http reports a connection that was opened in advance as reused. A slow response on such a connection does not
-// mean that the connection is stale.
+// A slow response on a connection that was opened in advance must not cause a retry. net/http reports such a connection
+// as reused, so it could be mistaken for a stale one.
 func TestPreconnectDoesNotRepeatSlowRequests(t *testing.T) {
 	withDistantRegistry(t, func(t *testing.T, r *distantRegistry) {
 		c := r.client()
@@ -73,7 +73,7 @@ func TestPreconnectDoesNotRepeatSlowRequests(t *testing.T) {
 	})
 }
 
-// A NAT gateway may drop a connection that was opened in advance and has not been used yet.
+// A download must recover quickly if a NAT gateway has dropped an unused connection that was opened in advance.
 func TestPreconnectReplacesStaleConnection(t *testing.T) {
 	withDistantRegistry(t, func(t *testing.T, r *distantRegistry) {
 		c := r.client()
@@ -91,8 +91,8 @@ func TestPreconnectReplacesStaleConnection(t *testing.T) {
 	})
 }
 
-// The redirect target of an anonymous request must not receive the farm's client certificate.
-func TestPreconnectKeepsCDNPerPool(t *testing.T) {
+// The client must not preconnect with the farm's TLS certificate to a CDN that only anonymous requests have used.
+func TestPreconnectIgnoresCDNUsedByOtherIdentity(t *testing.T) {
 	withDistantRegistry(t, func(t *testing.T, r *distantRegistry) {
 		config, certificate, err := hub.SelfSigned("farm")
 		r.check(err)
@@ -131,7 +131,8 @@ func TestPreconnectBlocksInternalAddress(t *testing.T) {
 
 		err = read(t.Context(), c, repo, digestOf(nil))
 		if got := internal.Received(); got != 0 || !errors.Is(err, oci.ErrInternalAddress) {
-			t.Errorf("download = %v, and the internal host received %d bytes; want ErrInternalAddress and 0", err, got)
+			t.Errorf("download returned %v and sent the internal host %d bytes; want ErrInternalAddress and no bytes",
+				err, got)
 		}
 	})
 }
@@ -157,7 +158,7 @@ func TestPreconnectIsRateLimited(t *testing.T) {
 	})
 }
 
-func TestPreconnectNoDuplicateRequestAfterIdle(t *testing.T) {
+func TestPreconnectDoesNotRepeatRequestAfterIdlePeriod(t *testing.T) {
 	withDistantRegistry(t, func(t *testing.T, r *distantRegistry) {
 		c := r.client()
 		r.downloadAndIdle(c)

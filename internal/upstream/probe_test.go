@@ -15,7 +15,7 @@ import (
 
 // While the upstream is unresponsive, manifest requests fail fast and share a single probe. Blob requests are still
 // sent.
-func TestProbeSharedWhileUpstreamUnresponsive(t *testing.T) {
+func TestUnresponsiveUpstreamGetsSingleHealthProbe(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var requests atomic.Int64
 		var recovered atomic.Bool
@@ -47,12 +47,12 @@ func TestProbeSharedWhileUpstreamUnresponsive(t *testing.T) {
 			t.Errorf("100 Manifest calls sent %d requests in %v; want 1 request in at most 1s", sent, took)
 		}
 		if s := c.Stats(); s.Cause != upstream.CauseConnection || !s.Repeated {
-			t.Errorf("Stats() = %+v; want CauseConnection with Repeated set", s)
+			t.Errorf("Stats() = %+v; want it to report repeated connection failures", s)
 		}
 
 		recovered.Store(true) // The probe that is already in flight continues to hang.
 		if _, err := fetch(t.Context(), c, digestOf(data), 0, -1); err != nil {
-			t.Errorf("fetch() while the probe hangs = %v; want nil", err)
+			t.Errorf("blob download failed while the health probe was hanging: %v", err)
 		}
 		if err := get(); err != nil || c.Stats().Problem != "" {
 			t.Errorf("Manifest() after recovery = %v with Stats().Problem = %q; want nil and no problem",

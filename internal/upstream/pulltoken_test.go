@@ -24,10 +24,11 @@ func TestPullTokenLimitedToOneRepository(t *testing.T) {
 	for who, c := range map[string]*upstream.Client{"the same node": c, "another node": client(t, h.URL(), nil)} {
 		holder := c.As(upstream.ClientIdentity("Bearer " + token))
 		if err := read(t.Context(), holder, secretRepo, private); err != nil {
-			t.Errorf("read() with the pull token on %s = %v; want nil", who, err)
+			t.Errorf("download with the pull token on %s returned %v; want success", who, err)
 		}
 		if err := read(t.Context(), holder, "team/other", other); !isAuthError(err) {
-			t.Errorf("read(team/other) with the pull token on %s = %v; want an authorization error", who, err)
+			t.Errorf("using the pull token for another repository on %s returned %v; want an authorization error",
+				who, err)
 		}
 		if again, _, err := holder.PullToken(t.Context(), secretRepo); err != nil || again != token {
 			t.Errorf("second PullToken() on %s = %v, %v; want the existing token", who, again, err)

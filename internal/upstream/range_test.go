@@ -26,7 +26,7 @@ func TestStreamSkipsLeadingBytesLazily(t *testing.T) {
 		t.Fatal(err)
 	}
 	if s.Skip() != 15<<20 {
-		t.Errorf("Skip() without range support = %d; want %d", s.Skip(), 15<<20)
+		t.Errorf("stream will skip %d leading bytes when the upstream ignores Range; want %d", s.Skip(), 15<<20)
 	}
 
 	_ = s.Close()
@@ -44,7 +44,7 @@ func TestStreamSkipsLeadingBytesLazily(t *testing.T) {
 	}
 }
 
-func TestRangesTracksUpstreamSupport(t *testing.T) {
+func TestClientDetectsRangeRequestSupport(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		ranged := false
 		p := &pipeNetwork{serve: func(_ *http.Request, conn net.Conn) bool {
@@ -62,23 +62,24 @@ func TestRangesTracksUpstreamSupport(t *testing.T) {
 		}
 
 		if !c.Ranges() {
-			t.Error("Ranges() before the first response = false; want true")
+			t.Error("range requests are disabled before the first response; want them enabled")
 		}
 		if _, err := fetch(t.Context(), c, digestOf(nil), 0, -1); err != nil || !c.Ranges() {
-			t.Errorf("Ranges() after a full download = %v (download error: %v); want true", c.Ranges(), err)
+			t.Errorf("range requests enabled after a full download = %v (download error: %v); want true",
+				c.Ranges(), err)
 		}
 
 		if fetchRange(); c.Ranges() {
-			t.Error("Ranges() after the upstream ignored a Range header = true; want false")
+			t.Error("range requests are still enabled after the upstream ignored a Range header; want them disabled")
 		}
 		if time.Sleep(time.Hour); !c.Ranges() {
-			t.Error("Ranges() one hour after an ignored Range header = false; want true")
+			t.Error("range requests are still disabled an hour after an ignored Range header; want them enabled")
 		}
 
 		fetchRange()
 		ranged = true
 		if fetchRange(); !c.Ranges() {
-			t.Error("Ranges() after a 206 response = false; want true")
+			t.Error("range requests are still disabled after a 206 response; want them enabled")
 		}
 	})
 }

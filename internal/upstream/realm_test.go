@@ -15,7 +15,7 @@ import (
 
 // The registry has a separate token service for each project. A request for a project that has no token service must
 // not cause requests for other projects to fail.
-func TestRealmFailureIsolatedToRepository(t *testing.T) {
+func TestTokenServiceFailureAffectsOnlyItsRepository(t *testing.T) {
 	mux := http.NewServeMux()
 	mux.HandleFunc("/token/team", func(w http.ResponseWriter, _ *http.Request) {
 		_, _ = fmt.Fprint(w, `{"token":"team"}`)
@@ -70,7 +70,7 @@ func withProjectRealms(t *testing.T, test func(t *testing.T, c *upstream.Client)
 	})
 }
 
-func TestRealmTimeoutIsolatedToRepository(t *testing.T) {
+func TestTokenServiceTimeoutAffectsOnlyItsRepository(t *testing.T) {
 	withProjectRealms(t, func(t *testing.T, c *upstream.Client) {
 		for _, path := range []string{"team/app", "slow/app", "team/app", "slow/app", "other/app"} {
 			if _, _, err := c.Tags(t.Context(), path, 0, ""); (err == nil) == (path == "slow/app") {
@@ -80,9 +80,9 @@ func TestRealmTimeoutIsolatedToRepository(t *testing.T) {
 	})
 }
 
-// After a single challenge, the client cannot know that token services differ between repositories. If the first token
-// service hangs, one request for another repository may fail, but the next request must succeed.
-func TestRealmRediscoveredAfterTimeout(t *testing.T) {
+// If one repository's token service hangs, at most one request for another repository may fail. Until that failure, the
+// client cannot know that the repositories use different token services.
+func TestTokenServiceRediscoveredAfterTimeout(t *testing.T) {
 	withProjectRealms(t, func(t *testing.T, c *upstream.Client) {
 		_, _, _ = c.Tags(t.Context(), "slow/app", 0, "")
 		_, _, _ = c.Tags(t.Context(), "team/app", 0, "")
@@ -92,7 +92,7 @@ func TestRealmRediscoveredAfterTimeout(t *testing.T) {
 	})
 }
 
-func TestChallengeUsesPerRepositoryRealm(t *testing.T) {
+func TestChallengeNamesTokenServiceOfRepository(t *testing.T) {
 	withProjectRealms(t, func(t *testing.T, c *upstream.Client) {
 		for _, path := range []string{"team/app", "mallory/app"} {
 			if _, _, err := c.Tags(t.Context(), path, 0, ""); err != nil {

@@ -46,7 +46,7 @@ func (r *expiringRegistry) serve(q *http.Request, conn net.Conn) bool {
 	return reply(conn, r.status, "", "")
 }
 
-func TestSourceReloadedAfterPasswordExpires(t *testing.T) {
+func TestCredentialsReloadedAfterPasswordExpires(t *testing.T) {
 	for name, c := range map[string]struct {
 		registry expiringRegistry
 		after    time.Duration
@@ -72,7 +72,7 @@ func TestSourceReloadedAfterPasswordExpires(t *testing.T) {
 				source.set(password)
 				c.registry.password = password
 				if err := read(t.Context(), client, repo, digestOf(nil)); err != nil {
-					t.Errorf("%s: read() with the %s password = %v; want nil", name, password, err)
+					t.Errorf("%s: download with the %s password returned %v; want success", name, password, err)
 				}
 				time.Sleep(c.after)
 			}
@@ -80,7 +80,7 @@ func TestSourceReloadedAfterPasswordExpires(t *testing.T) {
 			c.registry.password = "unknown"
 			for range 3 {
 				if err := read(t.Context(), client, repo, digestOf(nil)); !isAuthError(err) {
-					t.Errorf("%s: read() with a wrong password = %v; want an authorization error", name, err)
+					t.Errorf("%s: download with a wrong password returned %v; want an authorization error", name, err)
 				}
 			}
 			if got := source.callCount(); got != 3 {
@@ -120,7 +120,7 @@ func TestRedirectTargetGetsAnonymousToken(t *testing.T) {
 	get := func(what string, wantTokens int64) {
 		t.Helper()
 		if err := read(t.Context(), c, repo, digestOf(nil)); err != nil || tokens.Load() != wantTokens {
-			t.Errorf("read() %s = %v with token number %d; want nil with token number %d",
+			t.Errorf("download %s returned %v with %d tokens issued so far; want success with %d tokens issued",
 				what, err, tokens.Load(), wantTokens)
 		}
 	}
@@ -135,12 +135,12 @@ func TestRedirectTargetGetsAnonymousToken(t *testing.T) {
 		t.Errorf("Ping() = %v; want nil", err)
 	}
 	if err := read(t.Context(), c, "team/private", digestOf(nil)); !errors.Is(err, oci.ErrUnavailable) {
-		t.Errorf("read() denied by the redirect target = %v; want ErrUnavailable", err)
+		t.Errorf("download denied by the redirect target returned %v; want ErrUnavailable", err)
 	}
 }
 
-// A token service responds with 429 for a locked account. Each login attempt extends the lockout, so the client must
-// continue to back off.
+// The client must continue to back off when the token service responds with 429 for a locked account, because each
+// login attempt extends the lockout.
 func TestLoginBackoffContinuesAfter429(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		registry := expiringRegistry{challenge: bearerChallenge, status: 401, tokenStatus: 401, password: "new"}
@@ -159,7 +159,7 @@ func TestLoginBackoffContinuesAfter429(t *testing.T) {
 		})
 
 		if err := read(t.Context(), c, repo, digestOf(nil)); !errors.Is(err, upstream.ErrFarmCredentials) {
-			t.Fatalf("read with the old password = %v; want ErrFarmCredentials", err)
+			t.Fatalf("download with the old password returned %v; want ErrFarmCredentials", err)
 		}
 
 		registry.tokenStatus = http.StatusTooManyRequests
@@ -175,7 +175,7 @@ func TestLoginBackoffContinuesAfter429(t *testing.T) {
 		source.set("new")
 		time.Sleep(5 * time.Second)
 		if err := read(t.Context(), c, repo, digestOf(nil)); err != nil {
-			t.Errorf("read() with the new password = %v; want nil", err)
+			t.Errorf("download with the new password returned %v; want success", err)
 		}
 	})
 }

@@ -31,7 +31,7 @@ func TestRetryStopsAfterFourAttempts(t *testing.T) {
 		h.MustFault(hub.Fault{Kind: hub.Blob, Do: hub.Status, Status: http.StatusBadGateway})
 		err := read(t.Context(), c, repo, d)
 		if got := h.Stats().Faulted; !errors.Is(err, oci.ErrUpstreamFailed) || got != 4 {
-			t.Errorf("cached redirect %v: read = %v after %d requests; want ErrUpstreamFailed after 4",
+			t.Errorf("redirect cached = %v: download returned %v after %d requests; want ErrUpstreamFailed after 4",
 				redirectIsCached, err, got)
 		}
 	}
@@ -81,7 +81,8 @@ func TestStreamSurvivesShortOutage(t *testing.T) {
 		c := truncateThenFail(data, 3*time.Second, &failures).client(t, defaultRetryWait)
 
 		if got, err := fetch(t.Context(), c, digestOf(data), 0, -1); err != nil || !bytes.Equal(got, data) {
-			t.Errorf("fetch() = %d bytes, %v after %d failed requests; want the complete blob", len(got), err, failures)
+			t.Errorf("download returned %d bytes, %v after %d failed requests; want the complete blob",
+				len(got), err, failures)
 		}
 	})
 }
@@ -94,7 +95,8 @@ func TestRetryBudgetSharedAcrossResumes(t *testing.T) {
 
 		_, err := fetch(t.Context(), c, digestOf(data), 0, -1)
 		if !errors.Is(err, oci.ErrUpstreamFailed) || failures != 6 {
-			t.Errorf("fetch = %v after %d failures; want ErrUpstreamFailed after 6", err, failures)
+			t.Errorf("download returned %v after %d failed requests; want ErrUpstreamFailed after 6 failed requests",
+				err, failures)
 		}
 	})
 }
@@ -108,7 +110,7 @@ func TestErrUpstreamFailedExcludesDialErrors(t *testing.T) {
 		for range 3 {
 			err := read(t.Context(), c, repo, digestOf(nil))
 			if !errors.Is(err, oci.ErrUnavailable) || errors.Is(err, oci.ErrUpstreamFailed) != wantFailed {
-				t.Errorf("%s: read() = %v; want ErrUnavailable with Is(ErrUpstreamFailed) = %v",
+				t.Errorf("download with fault %s returned %v; want ErrUnavailable (also ErrUpstreamFailed: %v)",
 					effect, err, wantFailed)
 			}
 		}
@@ -134,7 +136,7 @@ func TestMeasureBlobReturnsVerifiedSize(t *testing.T) {
 
 		got, err := client(t, h.URL(), nil).MeasureBlob(t.Context(), repo, d, row.inManifest)
 		if gets := h.Stats().Blobs[d.String()].Gets; got != size || err != nil || gets != row.gets {
-			t.Errorf("%s: MeasureBlob = %d, %v after %d requests; want %d after %d",
+			t.Errorf("%s: MeasureBlob() = %d bytes, %v after %d requests; want %d bytes after %d requests",
 				name, got, err, gets, size, row.gets)
 		}
 	}

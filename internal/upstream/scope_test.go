@@ -9,7 +9,7 @@ import (
 )
 
 // By default, a registry may direct the client only to addresses that are at least as public as its own address.
-func TestAddressGuardLimitsTargetScope(t *testing.T) {
+func TestAddressGuardBlocksTargetsLessPublicThanRegistry(t *testing.T) {
 	cfg := Default()
 	cfg.URL = "https://registry.example"
 	cfg.AuthRealm = "https://auth.example/token"
@@ -29,7 +29,7 @@ func TestAddressGuardLimitsTargetScope(t *testing.T) {
 	} {
 		g := newAddressGuard(c.cfg, &httpproxy.Config{HTTPProxy: c.cfg.Proxy})
 		if err := g.check("registry.example:443", netip.MustParseAddr(c.registry)); err != nil {
-			t.Errorf("%s: check(registry) = %v; want nil", name, err)
+			t.Errorf("%s: connection to the registry was blocked: %v", name, err)
 		}
 
 		var got strings.Builder
@@ -39,13 +39,13 @@ func TestAddressGuardLimitsTargetScope(t *testing.T) {
 				got.WriteString(" " + scopeOf(ip).String())
 			}
 			if err := g.check("auth.example:443", ip); err != nil {
-				t.Errorf("%s: check(configured token service) = %v; want nil", name, err)
+				t.Errorf("%s: connection to the configured token service was blocked: %v", name, err)
 			}
 		}
 
 		err := g.check("auth.example:22", netip.MustParseAddr("127.0.0.1"))
 		if err == nil && c.want != "public private link-local loopback" {
-			t.Errorf("%s: check(port 22 on the token service's host) = nil; want an error", name)
+			t.Errorf("%s: connection to port 22 on the token service's host was allowed; want it blocked", name)
 		}
 		if got.String() != " "+c.want {
 			t.Errorf("%s: allowed address scopes =%s; want %s", name, got.String(), c.want)
@@ -55,11 +55,11 @@ func TestAddressGuardLimitsTargetScope(t *testing.T) {
 	moved := newAddressGuard(cfg, &httpproxy.Config{})
 	for _, address := range []string{"203.0.113.7", "127.0.0.1"} {
 		if err := moved.check("registry.example:443", netip.MustParseAddr(address)); err != nil {
-			t.Errorf("check(registry at %s) = %v; want nil", address, err)
+			t.Errorf("connection to the registry at %s was blocked: %v", address, err)
 		}
 	}
 	if err := moved.check("cdn.example:443", netip.MustParseAddr("127.0.0.1")); err == nil {
-		t.Error("check(loopback CDN) = nil after DNS rebinding of a public registry; want an error")
+		t.Error("connection to a loopback CDN was allowed after DNS rebinding of a public registry; want it blocked")
 	}
 
 	for address, want := range map[string]scope{

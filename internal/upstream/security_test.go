@@ -50,14 +50,14 @@ func TestCredentialsNotSentToUntrustedRealm(t *testing.T) {
 	withUser := func(cfg *upstream.Config) { cfg.Username, cfg.Password = "ann", password }
 	_, err := fetch(t.Context(), client(t, r.URL, withUser), digestOf(nil), 0, -1)
 	if !errors.Is(err, oci.ErrUnauthorized) {
-		t.Errorf("fetch with credentials = %v; want ErrUnauthorized", err)
+		t.Errorf("download with credentials returned %v; want ErrUnauthorized", err)
 	}
 	if len(foreign.requests()) != 0 {
 		t.Errorf("untrusted token service received a request with %q; want no requests", received)
 	}
 
 	if _, err := fetch(t.Context(), client(t, r.URL, nil), digestOf([]byte("data")), 0, -1); err != nil {
-		t.Errorf("anonymous fetch() = %v; want nil", err)
+		t.Errorf("anonymous download returned %v; want success", err)
 	}
 	if strings.Contains(received, password) || strings.Contains(received, "Basic") {
 		t.Errorf("anonymous token request contained %q; want no credentials", received)
@@ -68,7 +68,7 @@ func TestCredentialsNotSentToUntrustedRealm(t *testing.T) {
 		cfg.AuthRealm = "http://localhost/token"
 	})
 	if _, err := fetch(t.Context(), allowed, digestOf([]byte("data")), 0, -1); err != nil {
-		t.Errorf("fetch() with AuthRealm set = %v; want nil", err)
+		t.Errorf("download with AuthRealm set returned %v; want success", err)
 	}
 	want := base64.StdEncoding.EncodeToString([]byte("ann:" + password))
 	if !strings.Contains(received, "Basic "+want) {
@@ -98,13 +98,13 @@ func TestTLSRequiredForTokensAndRedirects(t *testing.T) {
 	c := client(t, r.URL, func(cfg *upstream.Config) { cfg.CAFile = file })
 
 	if _, err := fetch(t.Context(), c, digestOf(nil), 0, -1); !errors.Is(err, oci.ErrUnauthorized) {
-		t.Errorf("fetch = %v; want ErrUnauthorized", err)
+		t.Errorf("download with a plain HTTP token service returned %v; want ErrUnauthorized", err)
 	}
 
 	r.Config.Handler = http.RedirectHandler(tokens.URL, http.StatusTemporaryRedirect)
-	_, _ = fetch(t.Context(), c, digestOf(nil), 0, -1) // This request uses the cached challenge and then discards it.
+	_, _ = fetch(t.Context(), c, digestOf(nil), 0, -1) // Make the client discard the cached token service URL.
 	if _, err := fetch(t.Context(), c, digestOf(nil), 0, -1); !errors.Is(err, oci.ErrUnavailable) {
-		t.Errorf("fetch() with a redirect to plain HTTP = %v; want ErrUnavailable", err)
+		t.Errorf("download with a redirect to plain HTTP returned %v; want ErrUnavailable", err)
 	}
 	if got := tokens.requests(); len(got) != 0 {
 		t.Errorf("plain HTTP server received requests %v; want none", got)
@@ -147,7 +147,7 @@ func TestRedirectToOtherOriginOmitsToken(t *testing.T) {
 
 	got, err := fetch(t.Context(), c, digestOf([]byte("data")), 0, -1)
 	if err != nil || string(got) != "data" {
-		t.Errorf(`fetch() = %q, %v; want "data", nil`, got, err)
+		t.Errorf(`redirected download returned %q, %v; want "data" and no error`, got, err)
 	}
 	if seen["cdn"] != "" || seen["registry"] != "Bearer sesame" {
 		t.Errorf("headers received by each server = %q; want only the registry to receive the token", seen)
@@ -170,15 +170,16 @@ func TestRedirectLoopOrInvalidTargetFails(t *testing.T) {
 
 		_, err := fetch(t.Context(), c, digestOf(nil), 0, -1)
 		if !errors.Is(err, oci.ErrUnavailable) || strings.Contains(err.Error(), "secret") {
-			t.Errorf("fetch() with a redirect to %q = %v; want ErrUnavailable without the password", location, err)
+			t.Errorf("download with a redirect to %q returned %v; want ErrUnavailable without the password",
+				location, err)
 		}
 		if n := len(r.requests()); n != wantRequests {
-			t.Errorf("fetch() with a redirect to %q sent %d requests; want %d", location, n, wantRequests)
+			t.Errorf("download with a redirect to %q sent %d requests; want %d", location, n, wantRequests)
 		}
 	}
 }
 
-func TestTokenInvalidResponseOrRealmFails(t *testing.T) {
+func TestTokenRequestFailsOnInvalidResponseOrURL(t *testing.T) {
 	for name, response := range map[string]string{
 		"not JSON":            `<html>`,
 		"truncated JSON":      `{"token":"abc`,
@@ -199,7 +200,7 @@ func TestTokenInvalidResponseOrRealmFails(t *testing.T) {
 
 		_, err := fetch(t.Context(), client(t, r.URL, nil), digestOf(nil), 0, -1)
 		if !errors.Is(err, oci.ErrUnavailable) {
-			t.Errorf("%s: fetch = %v; want ErrUnavailable", name, err)
+			t.Errorf("download with an invalid token response (%s) returned %v; want ErrUnavailable", name, err)
 		}
 	}
 
@@ -207,7 +208,7 @@ func TestTokenInvalidResponseOrRealmFails(t *testing.T) {
 		r := serve(t, func(w http.ResponseWriter, _ *http.Request) { challengeTo(w, realm) })
 		_, err := fetch(t.Context(), client(t, r.URL, nil), digestOf(nil), 0, -1)
 		if !errors.Is(err, oci.ErrUnavailable) {
-			t.Errorf("realm %q: fetch = %v; want ErrUnavailable", realm, err)
+			t.Errorf("download with token service URL %q returned %v; want ErrUnavailable", realm, err)
 		}
 	}
 }
@@ -225,7 +226,7 @@ func TestTokenRenewalStopsAfterRepeated401(t *testing.T) {
 
 	for range 2 {
 		if _, err := fetch(t.Context(), c, digestOf(nil), 0, -1); !errors.Is(err, oci.ErrUnauthorized) {
-			t.Errorf("fetch = %v; want ErrUnauthorized", err)
+			t.Errorf("download from a registry that rejects every token returned %v; want ErrUnauthorized", err)
 		}
 	}
 	if n := len(r.requests()); n > 8 {
@@ -235,7 +236,7 @@ func TestTokenRenewalStopsAfterRepeated401(t *testing.T) {
 	noChallenge := serve(t, func(w http.ResponseWriter, _ *http.Request) { w.WriteHeader(http.StatusUnauthorized) })
 	_, err := fetch(t.Context(), client(t, noChallenge.URL, nil), digestOf(nil), 0, -1)
 	if !errors.Is(err, oci.ErrUnauthorized) {
-		t.Errorf("fetch() after a 401 without a challenge = %v; want ErrUnauthorized", err)
+		t.Errorf("download after a 401 without a challenge returned %v; want ErrUnauthorized", err)
 	}
 }
 
@@ -252,7 +253,7 @@ func TestCredentialsSentAfterBasicChallenge(t *testing.T) {
 	c := client(t, r.URL, func(cfg *upstream.Config) { cfg.Username, cfg.Password = "ann", password })
 	for range 2 {
 		if got, err := fetch(t.Context(), c, digestOf([]byte("data")), 0, -1); err != nil || string(got) != "data" {
-			t.Errorf(`fetch() = %q, %v; want "data", nil`, got, err)
+			t.Errorf(`download with Basic authentication returned %q, %v; want "data" and no error`, got, err)
 		}
 	}
 	if n := len(r.requests()); n != 3 {
@@ -262,7 +263,7 @@ func TestCredentialsSentAfterBasicChallenge(t *testing.T) {
 	wrong := client(t, r.URL, func(cfg *upstream.Config) { cfg.Username, cfg.Password = "ann", "x" })
 	for range 2 {
 		if _, err := fetch(t.Context(), wrong, digestOf(nil), 0, -1); !errors.Is(err, oci.ErrUnauthorized) {
-			t.Errorf("fetch with a wrong password = %v; want ErrUnauthorized", err)
+			t.Errorf("download with a wrong password returned %v; want ErrUnauthorized", err)
 		}
 	}
 	if n := len(r.requests()); n != 6 {
@@ -270,7 +271,7 @@ func TestCredentialsSentAfterBasicChallenge(t *testing.T) {
 	}
 
 	if _, err := fetch(t.Context(), client(t, r.URL, nil), digestOf(nil), 0, -1); !errors.Is(err, oci.ErrUnauthorized) {
-		t.Errorf("fetch without a password = %v; want ErrUnauthorized", err)
+		t.Errorf("download without a password returned %v; want ErrUnauthorized", err)
 	}
 }
 
@@ -371,10 +372,10 @@ func TestStatusCodesMapToDocumentedErrors(t *testing.T) {
 		before := int(requests.Load())
 
 		if _, err := fetch(t.Context(), c, digestOf(nil), 0, -1); !errors.Is(err, row.want) {
-			t.Errorf("fetch() with status %d and body %q = %v; want %v", row.status, row.body, err, row.want)
+			t.Errorf("download with status %d and body %q returned %v; want %v", row.status, row.body, err, row.want)
 		}
 		if n := int(requests.Load()) - before; n != row.requests {
-			t.Errorf("fetch() with status %d sent %d requests; want %d", row.status, n, row.requests)
+			t.Errorf("download with status %d sent %d requests; want %d", row.status, n, row.requests)
 		}
 	}
 
@@ -385,11 +386,11 @@ func TestStatusCodesMapToDocumentedErrors(t *testing.T) {
 	began := time.Now()
 	_, err := fetch(t.Context(), c, digestOf(nil), 0, -1)
 	if !errors.Is(err, oci.ErrUnavailable) || int(requests.Load()) != before+1 {
-		t.Errorf("fetch() with status 503 and Retry-After 30 = %v after %d requests; want ErrUnavailable after 1",
+		t.Errorf("download with a 30s Retry-After returned %v after %d requests; want ErrUnavailable without retries",
 			err, int(requests.Load())-before)
 	}
 	if took := time.Since(began); took >= 30*time.Second {
-		t.Errorf("fetch() with status 503 and Retry-After 30 took %v; want less than 30s", took)
+		t.Errorf("download with status 503 and Retry-After 30 took %v; want less than 30s", took)
 	}
 }
 
@@ -421,11 +422,11 @@ func TestStreamValidatesRangeAndEncoding(t *testing.T) {
 		headers = http.Header{"Content-Range": {row.contentRange}}
 		got, err := fetch(t.Context(), c, digestOf(nil), row.off, row.n)
 		if accepted := len(got) == 10; accepted != row.wantOK {
-			t.Errorf("fetch(%d bytes at offset %d) with Content-Range %q = %d bytes, %v; want accepted = %v",
+			t.Errorf("reading %d bytes at offset %d with Content-Range %q returned %d bytes, %v; want accepted = %v",
 				row.n, row.off, row.contentRange, len(got), err, row.wantOK)
 		}
 		if !row.wantOK && !errors.Is(err, oci.ErrUnavailable) {
-			t.Errorf("fetch(%d bytes at offset %d) with Content-Range %q = %v; want ErrUnavailable",
+			t.Errorf("reading %d bytes at offset %d with Content-Range %q returned %v; want ErrUnavailable",
 				row.n, row.off, row.contentRange, err)
 		}
 	}
@@ -439,7 +440,7 @@ func TestStreamValidatesRangeAndEncoding(t *testing.T) {
 
 	headers = http.Header{"Content-Encoding": {"gzip"}, "Content-Range": {"bytes 100-109/200"}}
 	if _, err := fetch(t.Context(), c, digestOf(nil), 100, 10); !errors.Is(err, oci.ErrUnavailable) {
-		t.Errorf("fetch() with a gzip-encoded response = %v; want ErrUnavailable", err)
+		t.Errorf("download with a gzip-encoded response returned %v; want ErrUnavailable", err)
 	}
 }
 

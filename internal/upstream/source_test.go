@@ -41,7 +41,7 @@ func write(t *testing.T, name, text string) string {
 // ann holds valid credentials for the test user.
 var ann = upstream.Credentials{Username: "ann", Password: password}
 
-func TestSourceReturnsCredentials(t *testing.T) {
+func TestCredentialSourcesReadSupportedFormats(t *testing.T) {
 	auth := base64.StdEncoding.EncodeToString([]byte("ann:" + password))
 	bin := t.TempDir()
 	t.Setenv("PATH", bin+":"+os.Getenv("PATH"))
@@ -105,7 +105,7 @@ func TestSourceReturnsCredentials(t *testing.T) {
 }
 
 // An error from a credential source describes the problem without revealing the password.
-func TestSourceErrorsOmitSecrets(t *testing.T) {
+func TestCredentialSourceErrorsOmitSecrets(t *testing.T) {
 	bin := t.TempDir()
 	t.Setenv("PATH", bin+":"+os.Getenv("PATH"))
 	script(t, bin, "docker-credential-loud", `echo "error: `+password+`"; echo "`+password+`" >&2; exit 3`)
@@ -185,7 +185,7 @@ func TestIdentityTokenSentOnlyToTokenService(t *testing.T) {
 	})
 
 	if err := read(t.Context(), c, secretRepo, private); !errors.Is(err, oci.ErrUnauthorized) {
-		t.Errorf("read() from a registry with Basic authentication = %v; want ErrUnauthorized", err)
+		t.Errorf("download from a registry with Basic authentication returned %v; want ErrUnauthorized", err)
 	}
 }
 
@@ -211,7 +211,7 @@ func TestRegistryTokenSentUnchanged(t *testing.T) {
 	}
 }
 
-func TestSourceFailureReturnsErrUnavailable(t *testing.T) {
+func TestCredentialSourceFailureReturnsErrUnavailable(t *testing.T) {
 	h, private, public := startAuthHub(t, nil)
 	c := client(t, h.URL(), func(cfg *upstream.Config) {
 		cfg.Credentials = []upstream.Rule{
@@ -221,11 +221,11 @@ func TestSourceFailureReturnsErrUnavailable(t *testing.T) {
 
 	err := read(t.Context(), c, secretRepo, private)
 	if !errors.Is(err, oci.ErrUnavailable) || !errors.Is(err, os.ErrNotExist) {
-		t.Errorf("read() with a missing password file = %v; want ErrUnavailable and os.ErrNotExist", err)
+		t.Errorf("download with a missing password file returned %v; want ErrUnavailable and os.ErrNotExist", err)
 	}
 
 	if err := read(t.Context(), c, repo, public); err != nil {
-		t.Errorf("read(public blob) = %v; want nil", err)
+		t.Errorf("download of a public blob failed: %v", err)
 	}
 }
 
@@ -250,7 +250,7 @@ func basicAuthClient(
 	return c, rejections
 }
 
-func TestSourceReloadedAfterTTLOrRejection(t *testing.T) {
+func TestCredentialsReloadedAfterTTLOrRejection(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		source := &mutableSource{}
 		source.set("first")
@@ -259,7 +259,7 @@ func TestSourceReloadedAfterTTLOrRejection(t *testing.T) {
 		get := func(what string, wantCalls int) {
 			t.Helper()
 			if err := read(t.Context(), c, repo, digestOf(nil)); err != nil {
-				t.Fatalf("%s: read() = %v; want nil", what, err)
+				t.Fatalf("%s: download returned %v; want success", what, err)
 			}
 			if source.callCount() != wantCalls {
 				t.Fatalf("%s: credential source was called %d times; want %d", what, source.callCount(), wantCalls)
@@ -285,7 +285,7 @@ func TestSourceReloadedAfterTTLOrRejection(t *testing.T) {
 		time.Sleep(2 * time.Second)
 		for range 3 {
 			if err := read(t.Context(), c, repo, digestOf(nil)); !errors.Is(err, oci.ErrUnauthorized) {
-				t.Fatalf("read with a wrong password = %v; want ErrUnauthorized", err)
+				t.Fatalf("download with a wrong password returned %v; want ErrUnauthorized", err)
 			}
 		}
 		if source.callCount() != 4 {
@@ -294,7 +294,7 @@ func TestSourceReloadedAfterTTLOrRejection(t *testing.T) {
 	})
 }
 
-func TestSourceReloadedBeforeCredentialsExpire(t *testing.T) {
+func TestCredentialsReloadedBeforeExpiry(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		calls := 0
 		source := sourceFunc(func(context.Context) (upstream.Credentials, error) {
@@ -317,7 +317,7 @@ func TestSourceReloadedBeforeCredentialsExpire(t *testing.T) {
 	})
 }
 
-func TestSourceFailureCachedForOneSecond(t *testing.T) {
+func TestCredentialSourceFailureCachedForOneSecond(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		calls := 0
 		errSource := errors.New("helper is not installed")
@@ -331,7 +331,7 @@ func TestSourceFailureCachedForOneSecond(t *testing.T) {
 		for range 10 {
 			err := read(t.Context(), c, repo, digestOf(nil))
 			if !errors.Is(err, errSource) || !errors.Is(err, oci.ErrUnavailable) {
-				t.Fatalf("read() = %v; want ErrUnavailable wrapping the credential source's error", err)
+				t.Fatalf("download returned %v; want ErrUnavailable wrapping the credential source's error", err)
 			}
 			time.Sleep(100 * time.Millisecond)
 		}
@@ -342,7 +342,7 @@ func TestSourceFailureCachedForOneSecond(t *testing.T) {
 	})
 }
 
-func TestSourceTimeoutUnblocksAllCallers(t *testing.T) {
+func TestCredentialSourceTimeoutUnblocksAllCallers(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var calls atomic.Int64
 		source := sourceFunc(func(ctx context.Context) (upstream.Credentials, error) {
@@ -361,7 +361,7 @@ func TestSourceTimeoutUnblocksAllCallers(t *testing.T) {
 
 		for range 5 {
 			if err := <-done; !errors.Is(err, oci.ErrUnavailable) {
-				t.Errorf("read = %v; want ErrUnavailable", err)
+				t.Errorf("download with a hanging credential source returned %v; want ErrUnavailable", err)
 			}
 		}
 		if took := time.Since(began); took > 15*time.Second || calls.Load() != 1 {
@@ -377,7 +377,7 @@ type sourceFunc func(ctx context.Context) (upstream.Credentials, error)
 
 func (f sourceFunc) Credentials(ctx context.Context) (upstream.Credentials, error) { return f(ctx) }
 
-func TestValidateRejectsIncompleteRules(t *testing.T) {
+func TestValidateRejectsIncompleteCredentialRules(t *testing.T) {
 	cfg := upstream.Default()
 	cfg.Credentials = []upstream.Rule{{Match: pattern(t, "*")}, {Source: ann}}
 	err := cfg.Validate()

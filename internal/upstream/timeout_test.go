@@ -63,7 +63,7 @@ func TestTimeoutWaitingForResponseHeaders(t *testing.T) {
 
 			took = elapsed(func() { _, err = fetch(t.Context(), c, digestOf(nil), 0, -1) })
 			if !errors.Is(err, oci.ErrUnavailable) || took != tc.want {
-				t.Errorf("%s: fetch() = %v after %v; want ErrUnavailable after %v", name, err, took, tc.want)
+				t.Errorf("%s: download returned %v after %v; want ErrUnavailable after %v", name, err, took, tc.want)
 			}
 		})
 	}
@@ -111,7 +111,7 @@ func TestTimeoutOnStalledBody(t *testing.T) {
 			var err error
 			took := elapsed(func() { got, err = fetch(t.Context(), c, digestOf(nil), 0, -1) })
 			if oci.ScopeOf(err) != row.scope || took != row.want || string(got) != row.sent {
-				t.Errorf("%s: fetch() = %q, %v after %v; want %q and an error with scope %d after %v",
+				t.Errorf("%s: download returned %q, %v after %v; want %q and an error with scope %d after %v",
 					name, got, err, took, row.sent, row.scope, row.want)
 			}
 		})
@@ -256,7 +256,7 @@ func TestStreamWaitsOnlyForShortRetryAfter(t *testing.T) {
 		var err error
 		took := elapsed(func() { got, err = read() })
 		if err != nil || took < 10*time.Second || took > 11*time.Second {
-			t.Errorf("download with Retry-After 10 = %v after %v; want nil after 10s to 11s", err, took)
+			t.Errorf("download with Retry-After 10 returned %v after %v; want success after 10s to 11s", err, took)
 		}
 		checkBytes(t, "stream", got, data)
 
@@ -328,7 +328,8 @@ func TestStreamResumesWhileMakingProgress(t *testing.T) {
 
 		got, err := io.ReadAll(s)
 		if err != nil || c.Stats().Retries < 20 {
-			t.Errorf("ReadAll() = %v after %d retries; want nil after at least 20", err, c.Stats().Retries)
+			t.Errorf("reading the stream returned %v after %d retries; want success after at least 20 retries",
+				err, c.Stats().Retries)
 		}
 		checkBytes(t, "stream", got, data)
 	})
@@ -396,7 +397,7 @@ func TestRateLimitSharedBetweenStreams(t *testing.T) {
 	})
 }
 
-func TestStreamCancelWhileWaitingForSlot(t *testing.T) {
+func TestStreamCanBeCancelledAtConcurrencyLimit(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		p := &pipeNetwork{serve: func(_ *http.Request, conn net.Conn) bool {
 			return reply(conn, 200, "", minimalManifest)
@@ -419,7 +420,7 @@ func TestStreamCancelWhileWaitingForSlot(t *testing.T) {
 		_ = body.Close()
 		_ = body.Close() // Closing a stream twice must be safe.
 		if _, err := fetch(t.Context(), c, digestOf(nil), 0, -1); err != nil {
-			t.Errorf("fetch() after the download slot was released = %v; want nil", err)
+			t.Errorf("download after the download slot was released returned %v; want success", err)
 		}
 	})
 }
@@ -432,7 +433,7 @@ func TestTokenRequestOutlivesCancelledCaller(t *testing.T) {
 			switch {
 			case q.URL.Path == "/token":
 				tokens++
-				// This delay exceeds the first caller's timeout, but is too short to trigger a hedged request.
+				// This delay exceeds the first caller's timeout, but is too short to trigger a second token request.
 				time.Sleep(1500 * time.Millisecond)
 				return reply(conn, 200, "", `{"token":"t"}`)
 			case q.Header.Get("Authorization") == "":
@@ -454,17 +455,18 @@ func TestTokenRequestOutlivesCancelledCaller(t *testing.T) {
 			t.Errorf("first Manifest() = %v; want context.DeadlineExceeded", err)
 		}
 		if err := <-second; err != nil || tokens != 1 {
-			t.Errorf("second Manifest() = %v after %d token requests; want nil after 1", err, tokens)
+			t.Errorf("second Manifest() = %v after %d token requests; want success after 1 token request", err, tokens)
 		}
 
 		time.Sleep(55 * time.Second) // The client renews a token after 90% of its default 60s lifetime.
 		if _, _, _, err := c.Manifest(t.Context(), repo, "1", nil); err != nil || tokens != 2 {
-			t.Errorf("Manifest() with an expiring token = %v after %d token requests; want nil after 2", err, tokens)
+			t.Errorf("Manifest() with an expiring token = %v after %d token requests; want success after 2",
+				err, tokens)
 		}
 	})
 }
 
-func TestProxyUsedUnlessNoProxyMatches(t *testing.T) {
+func TestProxyUsedUnlessHostIsInNoProxyList(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var requests []string
 		p := &pipeNetwork{serve: func(q *http.Request, conn net.Conn) bool {

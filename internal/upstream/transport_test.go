@@ -85,14 +85,14 @@ func TestTLSReloadsRenewedCA(t *testing.T) {
 		for range 6 {
 			reads.Go(func() {
 				if err := read(t.Context(), farm.As(upstream.Anonymous()), repo, digestOf(nil)); err != nil {
-					t.Errorf("anonymous read() %s = %v; want nil", when, err)
+					t.Errorf("anonymous download %s returned %v; want success", when, err)
 				}
 			})
 		}
 		reads.Wait()
 
 		if err := read(t.Context(), farm, repo, digestOf(nil)); !errors.Is(err, upstream.ErrFarmCredentials) {
-			t.Errorf("read() as the farm %s = %v; want ErrFarmCredentials", when, err)
+			t.Errorf("download with the farm's invalid credentials %s returned %v; want ErrFarmCredentials", when, err)
 		}
 	}
 	readAll("before CA renewal")

@@ -27,7 +27,7 @@ import (
 	"github.com/pullonce/pullonce/test/attacker"
 )
 
-func TestJoinThroughAgentSeed(t *testing.T) {
+func TestJoinSucceedsWhenSeedIsAgent(t *testing.T) {
 	server, address, secret := newFarm(t)
 	seed := newHost(t, newAgentToken(secret), address)
 	seed.others = []member.Member{{Server: true, GossipAddr: "127.0.0.1:1"}, {Server: true, GossipAddr: address}}
@@ -75,7 +75,7 @@ func TestJoinFailureKeepsOldCertificate(t *testing.T) {
 	agent.join = []string{"127.0.0.1:1"}
 	agent.open()
 	if l := connect(t, agent, server); l.err != nil || agent.TokenID() != old.ID() || len(agent.Alarms()) != 1 {
-		t.Errorf("handshake = %v, token %s, alarms %q; want the old certificate and an alarm",
+		t.Errorf("after a failed join: handshake error = %v, token = %s, alarms = %q; want nil, the old token, 1 alarm",
 			l.err, agent.TokenID(), agent.Alarms())
 	}
 }
@@ -91,7 +91,8 @@ func stolenChain(t *testing.T, agent *host) tls.Certificate {
 	return tls.Certificate{Certificate: [][]byte{stolen.Certificate, stolen.CA}, PrivateKey: key}
 }
 
-// A compromised agent at a join address must not learn the new token that is meant to lock it out (P12).
+// A joining node must send its token only to a verified server. Otherwise, a compromised agent that is listed as a
+// join address could steal the token (P12).
 func TestJoinSendsTokenOnlyToServers(t *testing.T) {
 	_, address, secret := newFarm(t)
 	asAgent := stolenChain(t, newHost(t, newAgentToken(secret), address))

@@ -34,7 +34,7 @@ func TestServersDeriveSameKeysFromToken(t *testing.T) {
 	}
 }
 
-func TestStandaloneNodeKeepsFarmAfterRestart(t *testing.T) {
+func TestStandaloneNodeKeepsIdentityAfterRestart(t *testing.T) {
 	h := newHost(t, token.Token{})
 	id, farm := h.ID(), h.Farm()
 
@@ -55,7 +55,7 @@ func TestJoinWaitsForTokenFile(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		h := newHost(t, token.Token{}, "10.0.0.1:5946")
 		if err := h.Joined(); h.IsServer() || !strings.Contains(fmt.Sprint(err), h.cfg.TokenFile) {
-			t.Errorf("Joined() = %v, IsServer() = %v; want an error mentioning %s, false",
+			t.Errorf("without a token: Joined() = %v, IsServer() = %v; want an error that mentions %s, and false",
 				err, h.IsServer(), h.cfg.TokenFile)
 		}
 
@@ -81,7 +81,7 @@ func TestInvalidTokenFileDoesNotChangeFarm(t *testing.T) {
 				inBubble := *h
 				inBubble.t = t
 				if inBubble.detectsNewToken() {
-					t.Errorf("%v: WatchToken() with token file %q = true; want false", tok, text)
+					t.Errorf("node with %v treated token file content %q as a new token; want it ignored", tok, text)
 				}
 				if tok.IsServer() && len(inBubble.Alarms()) == 0 {
 					t.Errorf("running server has no alarms with token file %q; want an alarm", text)
@@ -91,16 +91,17 @@ func TestInvalidTokenFileDoesNotChangeFarm(t *testing.T) {
 			isCorrupt := text != "" && text != "missing"
 			h.cfg.HasJoin = false // with this setting, a new node would bootstrap its own farm
 			if h.open(); h.Farm() != tok.Farm() || h.IsServer() || h.LostCatalog() {
-				t.Errorf("%v, token file %q: Farm = %s, IsServer = %v; want the original farm, false",
+				t.Errorf("node with %v, restarted with token file %q: farm = %s, server = %v; want same farm, false",
 					tok, text, h.Farm(), h.IsServer())
 			}
 			waits := strings.Contains(fmt.Sprint(h.Joined()), "its server token is missing")
 			if waits != tok.IsServer() {
-				t.Errorf("%v: Joined() with token file %q = %v; want a missing-token error on servers only",
+				t.Errorf("node with %v and token file %q: Joined() = %v; want a missing-token error on servers only",
 					tok, text, h.Joined())
 			}
 			if wantAlarm := isCorrupt || tok.IsServer(); (len(h.Alarms()) > 0) != wantAlarm {
-				t.Errorf("%v: Alarms() with token file %q = %q; want alarm: %v", tok, text, h.Alarms(), wantAlarm)
+				t.Errorf("node with %v and token file %q has alarms %q; want alarm raised = %v",
+					tok, text, h.Alarms(), wantAlarm)
 			}
 		}
 
@@ -109,12 +110,12 @@ func TestInvalidTokenFileDoesNotChangeFarm(t *testing.T) {
 			inBubble := *h
 			inBubble.t = t
 			if restarts := inBubble.detectsNewToken(); restarts != tok.IsServer() {
-				t.Errorf("%v: WatchToken() after restoring the token = %v; want true on servers only", tok, restarts)
+				t.Errorf("WatchToken() after restoring the %v = %v; want true on servers only", tok, restarts)
 			}
 		})
 
 		if h.open(); h.Joined() != nil || h.IsServer() != tok.IsServer() || h.LostCatalog() {
-			t.Errorf("%v: after restoring the token: Joined = %v, IsServer = %v; want nil and the original role",
+			t.Errorf("after restoring the %v: Joined() = %v, IsServer() = %v; want nil and the original role",
 				tok, h.Joined(), h.IsServer())
 		}
 	}
@@ -165,11 +166,12 @@ func TestIdentityKeepsIDAfterTokenChange(t *testing.T) {
 		h.writeToken(step.tok.Text())
 		h.open()
 		if h.ID() != id || h.Joined() != nil || h.IsServer() != step.tok.IsServer() || h.TokenID() != step.tok.ID() {
-			t.Errorf("%v: ID = %s, Joined = %v, TokenID = %q; want node %s joined with this token",
+			t.Errorf("after switching to the %v: ID = %s, join error = %v, token ID = %q; want %s, nil, the new token",
 				step.tok, h.ID(), h.Joined(), h.TokenID(), id)
 		}
 		if h.ChangedFarm() != step.changedFarm || h.LostCatalog() != step.lostCatalog {
-			t.Errorf("ChangedFarm, LostCatalog = %v, %v; want %+v", h.ChangedFarm(), h.LostCatalog(), step)
+			t.Errorf("after a token change: ChangedFarm() = %v, LostCatalog() = %v; want the values in %+v",
+				h.ChangedFarm(), h.LostCatalog(), step)
 		}
 
 		stored := h.storedIdentity()
@@ -178,7 +180,8 @@ func TestIdentityKeepsIDAfterTokenChange(t *testing.T) {
 			secret = `"certificate"`
 		}
 		if strings.Contains(stored, "pullonce-") || strings.Contains(stored, secret) {
-			t.Errorf("%v: identity.json = %s; want no token or server certificate in it", step.tok, stored)
+			t.Errorf("after switching to the %v: identity.json = %s; want no token or server certificate in it",
+				step.tok, stored)
 		}
 	}
 }
@@ -195,8 +198,8 @@ func TestIdentityChangesWithNodeName(t *testing.T) {
 	}
 }
 
-// Open must not modify the identity, because a second p2pd process finds out only afterwards that the data directory is
-// already in use.
+// Open must not modify the stored identity. A second p2pd process calls Open before it discovers that the data
+// directory is already in use.
 func TestOpenDoesNotModifyStoredIdentity(t *testing.T) {
 	h := newHost(t, token.Token{})
 	id := h.ID()
@@ -207,7 +210,8 @@ func TestOpenDoesNotModifyStoredIdentity(t *testing.T) {
 	_, err := trust.Open(second, h.parts(), slog.New(slog.DiscardHandler))
 	must(t, err)
 	if h.open(); h.ID() != id || h.ChangedFarm() {
-		t.Errorf("ID() = %s, ChangedFarm() = %v; want %s, false", h.ID(), h.ChangedFarm(), id)
+		t.Errorf("after a second Open with another name and token: ID() = %s, ChangedFarm() = %v; want %s, false",
+			h.ID(), h.ChangedFarm(), id)
 	}
 }
 
@@ -218,7 +222,7 @@ func TestOpenRejectsCorruptIdentity(t *testing.T) {
 
 	_, err := trust.Open(h.cfg, h.parts(), slog.New(slog.DiscardHandler))
 	if !errors.Is(err, trust.ErrSetup) || !strings.Contains(err.Error(), file) {
-		t.Errorf("Open() = %v; want ErrSetup mentioning %s", err, file)
+		t.Errorf("Open() with a corrupt identity file = %v; want ErrSetup mentioning %s", err, file)
 	}
 }
 
@@ -236,6 +240,6 @@ func TestOpenRejectsCorruptGossipKey(t *testing.T) {
 
 	_, err := trust.Open(h.cfg, h.parts(), slog.New(slog.DiscardHandler))
 	if !errors.Is(err, trust.ErrSetup) || !strings.Contains(err.Error(), file) {
-		t.Errorf("Open() = %v; want ErrSetup mentioning %s", err, file)
+		t.Errorf("Open() with a corrupt gossip key = %v; want ErrSetup mentioning %s", err, file)
 	}
 }

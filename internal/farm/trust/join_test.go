@@ -45,7 +45,7 @@ func openInMemory(t testing.TB, emptyDir string, tok token.Token) *Trust {
 // FuzzJoinMessages parses its input both as a join request and as a join reply.
 func FuzzJoinMessages(f *testing.F) {
 	const revokedToken = "000000000000"
-	var secret token.Secret // the zero secret keeps the seeds valid in every fuzzing process
+	var secret token.Secret // a fixed secret keeps the seed corpus valid in every fuzzing process
 	dir := f.TempDir()
 	agentToken := secret.NewAgentToken(time.Time{})
 	server, newcomer := openInMemory(f, dir, secret.ServerToken()), openInMemory(f, dir, agentToken)
@@ -114,7 +114,7 @@ func checkIssuedCertificate(t *testing.T, server *Trust, request *trustpb.JoinRe
 	}
 
 	if !server.issuer.secret.Accepts(request.TokenId, request.Proof) || token.Expired(request.TokenId) {
-		t.Errorf("certify succeeded with invalid token %q; want an error", request.TokenId)
+		t.Errorf("server issued a certificate for invalid token %q; want an error", request.TokenId)
 	}
 	chain, _ := x509.ParseCertificates(reply.Certificate) // verifyNode rejects an empty chain
 	if h, err := verifyNode(server.issuer.ca, chain); err != nil || h.Server || h.token != request.TokenId {

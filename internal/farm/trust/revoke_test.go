@@ -15,7 +15,7 @@ import (
 	trustpb "github.com/pullonce/pullonce/proto/trust"
 )
 
-func TestRevokeClosesConnectionsAndPersists(t *testing.T) {
+func TestRevokeClosesConnectionsAndSurvivesRestart(t *testing.T) {
 	for name, revoke := range map[string]func(server, rogue *host) (int, error){
 		"node":  func(server, rogue *host) (int, error) { return server.RevokeNode(t.Context(), rogue.ID()) },
 		"token": func(server, rogue *host) (int, error) { return server.RevokeToken(t.Context(), rogue.TokenID()) },
@@ -33,7 +33,8 @@ func TestRevokeClosesConnectionsAndPersists(t *testing.T) {
 		_, outErr := outgoing.client.Write([]byte("x"))
 		_, keptErr := kept.server.Write([]byte("x"))
 		if inErr == nil || outErr == nil || keptErr != nil {
-			t.Errorf("%s: Write errors: incoming %v, outgoing %v, unrelated %v; want only the first two to fail",
+			t.Errorf("after %s revocation: write errors on the revoked node's connections = %v and %v, "+
+				"on an unrelated connection = %v; want only the revoked node's connections to fail",
 				name, inErr, outErr, keptErr)
 		}
 
@@ -42,7 +43,7 @@ func TestRevokeClosesConnectionsAndPersists(t *testing.T) {
 			"new agent":       newHost(t, newAgentToken(secret), address),
 		} {
 			if connect(t, rogue, h).err == nil || !h.Blocks(member.Member{ID: rogue.ID(), Token: rogue.TokenID()}) {
-				t.Errorf("%s: %s accepted the revoked node; want it blocked", name, what)
+				t.Errorf("after %s revocation, the %s accepted the revoked node; want it blocked", name, what)
 			}
 		}
 	}

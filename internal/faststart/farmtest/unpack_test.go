@@ -28,7 +28,7 @@ const (
 	unpackQueued  = "p2pd_unpack_queued_layers"
 )
 
-// Servers get the layers to unpack from the same swarms as other hosts, so the upstream sends each layer once (P1).
+// The farm unpacks each layer only once, on a server. Unpacking must not cause a second upstream download (P1).
 func TestUnpackRunsOncePerLayer(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 2, Agents: 2})
@@ -76,7 +76,7 @@ func TestUnpackRunsOncePerLayer(t *testing.T) {
 	})
 }
 
-func TestUnpackRepeatsAfterFarmChange(t *testing.T) {
+func TestUnpackRepeatsAfterNodeJoinsAnotherFarm(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 1})
 		n := f.Nodes[0]
@@ -138,7 +138,7 @@ func TestUnpackRepeatsAfterEviction(t *testing.T) {
 	})
 }
 
-func TestUnpackOnPushAndWarmRequiresFastStart(t *testing.T) {
+func TestUnpackInAdvanceOnlyIfFastStartIsEnabled(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 1})
 		server, agent := f.Nodes[0], f.Nodes[1]
@@ -185,11 +185,11 @@ func TestUnpackOnPushAndWarmRequiresFastStart(t *testing.T) {
 	})
 }
 
-// Only servers are trusted to report a layer's unpacked content. The role table makes a node check for a server
-// certificate before it calls Find (P12).
-func TestUnpackFindIsSentOnlyToServers(t *testing.T) {
+// Only servers are trusted to report a layer's unpacked content, so a node must check that a peer has a server
+// certificate before sending it the Find RPC (P12).
+func TestUnpackRequestsAreSentOnlyToServers(t *testing.T) {
 	if rule, _ := peers.RuleOf(unpackpb.Unpack_Find_FullMethodName); !rule.ToServer {
-		t.Error("RuleOf(Find).ToServer = false; want true")
+		t.Error("the Find RPC may be sent to any node; want it restricted to servers")
 	}
 }
 
@@ -239,7 +239,7 @@ func TestUnpackPrivateLayerRequiresAuthorization(t *testing.T) {
 			t.Fatal("first OpenLayer call succeeded; want it to fail without waiting for unpacking")
 		}
 
-		// The engine falls back to a normal pull. This host may be the only one with credentials for the layer.
+		// Fall back to a normal pull, as a container engine would. This host may be the only one with credentials.
 		r = allowed.Request(t.Context(), http.MethodGet, testfarm.SecretRepo+"/blobs/"+secret.Digest.String(),
 			authHeader...)
 		if r.Status != http.StatusOK {
@@ -275,8 +275,9 @@ func TestUnpackPrivateLayerRequiresAuthorization(t *testing.T) {
 	})
 }
 
-// For a hard link request, the node stores the layer on disk and sends only progress updates instead of the content.
-func TestOpenLayerHardLinkStoresWithoutSending(t *testing.T) {
+// If the caller of OpenLayer will hard-link the layer's file, the node stores the layer on disk and responds with
+// progress updates instead of the content.
+func TestOpenLayerOmitsContentForHardLinkRequest(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 2})
 		q := testfarm.LayerOf(testfarm.Web, testfarm.BuildGzipImage(t, f, testfarm.Web, 2899, 3<<20).Layers[0])

@@ -63,7 +63,7 @@ func gzipped(data []byte) []byte {
 	return b.Bytes()
 }
 
-func TestConvertSameImageForAllCompressions(t *testing.T) {
+func TestConvertOutputIsIndependentOfCompression(t *testing.T) {
 	archive := smallArchive()
 	encoder, _ := zstd.NewWriter(nil)
 	_, want, _ := convert(t.Context(), bytes.NewReader(archive), len(archive))
@@ -200,7 +200,7 @@ func TestConvertCountsSparseHolesTowardLimit(t *testing.T) {
 	}
 }
 
-func TestConvertTransientErrorIsNotErrRejected(t *testing.T) {
+func TestConvertDoesNotRejectLayerOnTransientError(t *testing.T) {
 	archive := smallArchive()
 	ctx, cancel := context.WithCancel(t.Context())
 	cancel()

@@ -92,7 +92,7 @@ func withChecksums(blob []byte) []byte {
 	return blob
 }
 
-// A file has the properties that FuzzConvert compares.
+// A file holds the metadata and content that FuzzConvert compares between a layer and its converted image.
 type file struct {
 	mode, uid, gid, major, minor int
 	content                      string            // file content or symlink target
@@ -107,7 +107,7 @@ func layerFiles(t *testing.T, blob []byte) map[string]*file {
 	if unzipped, err := gzip.NewReader(bytes.NewReader(blob)); err == nil {
 		r = unzipped
 	} else if new(zstd.Header).Decode(blob) == nil {
-		t.Skip("zstd is covered by TestConvertSameImageForAllCompressions")
+		t.Skip("zstd is covered by TestConvertOutputIsIndependentOfCompression")
 	}
 
 	kinds := map[byte]int{

@@ -8,7 +8,7 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-func TestServersForUsesImpairedAsLastResort(t *testing.T) {
+func TestUnpackUsesImpairedServerOnlyAsLastResort(t *testing.T) {
 	members := []member.Member{
 		{ID: "slow", Server: true, State: member.Active, Impaired: true},
 		{ID: "healthy", Server: true, State: member.Active},
@@ -22,7 +22,8 @@ func TestServersForUsesImpairedAsLastResort(t *testing.T) {
 			Lost: func() []string { return lost },
 		}}
 		if got := u.serversFor(oci.Digest{}); len(got) != 1 || got[0].ID != want {
-			t.Errorf("serversFor() with unreachable servers %v = %v; want only %s", lost, got, want)
+			t.Errorf("with servers %v unreachable, the servers chosen for unpacking = %v; want only %s",
+				lost, got, want)
 		}
 	}
 }

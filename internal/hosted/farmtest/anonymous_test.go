@@ -29,7 +29,7 @@ func TestAnonymousWritesDeniedByDefault(t *testing.T) {
 			wantNoAnonymousWrites(t, n)
 		}
 
-		// Adding a user, as the error message suggests, takes effect immediately, even on an agent.
+		// A newly added user can push immediately, even through an agent.
 		const uploads = "farm.internal/team/app/blobs/uploads/"
 		authHeader := []string{"Authorization", "Basic " + base64.StdEncoding.EncodeToString([]byte("bob:secret"))}
 		f.Nodes[1].Request(t.Context(), http.MethodPost, uploads, authHeader...)
@@ -46,7 +46,7 @@ func TestAnonymousWritesDeniedByDefault(t *testing.T) {
 }
 
 // A standalone node accepts anonymous writes until it issues its first join token.
-func TestAnonymousWritesDeniedAfterCreateToken(t *testing.T) {
+func TestAnonymousWritesDeniedOnceJoinTokenIsIssued(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.New(t, hub.Config{})
 		n := f.Add(func(c *node.Config) {

@@ -26,13 +26,13 @@ func (r *roundRobin) next() *testfarm.Node {
 	return r.nodes[r.index%len(r.nodes)]
 }
 
-// A conformance holds the repository under test and the nodes through which it is accessed.
+// A conformance is the fixture for the OCI conformance checks: a repository and the nodes that serve it.
 type conformance struct {
 	testfarm.HostedRepository
 	readers *roundRobin
 }
 
-// other returns the repository, accessed through the next node.
+// other returns a client for the same repository on the next node in round-robin order.
 func (c conformance) other() testfarm.HostedRepository {
 	return c.HostedRepository.At(c.readers.next())
 }
@@ -327,7 +327,7 @@ func checkManifests(c conformance) {
 		bytes.NewReader(m.Raw), "Content-Type", m.MediaType)
 }
 
-// readBack checks that the next nodes serve m unchanged, both by tag and by digest.
+// readBack checks that the farm serves manifest m unchanged, both by tag and by digest.
 func (c conformance) readBack(m testfarm.Document, tag string) {
 	c.T.Helper()
 	for _, ref := range []string{tag, m.Digest.String()} {
@@ -484,7 +484,8 @@ func (c conformance) wantReferrers(d oci.Digest, artifactType string, want ...te
 	err := json.Unmarshal(r.Body, &got)
 	if err != nil || got.SchemaVersion != 2 || got.MediaType != oci.MediaTypeOCIIndex || got.Manifests == nil ||
 		r.Header.Get("Content-Type") != oci.MediaTypeOCIIndex || r.Header.Get("OCI-Filters-Applied") != filters {
-		c.T.Errorf("GET %s = %v %s; want an OCI index with OCI-Filters-Applied %q", path, r.Header, r.Body, filters)
+		c.T.Errorf("GET %s returned headers %v and body %s; want an OCI index with OCI-Filters-Applied %q",
+			path, r.Header, r.Body, filters)
 	}
 
 	var digests, wanted []string

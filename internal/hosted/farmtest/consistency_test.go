@@ -45,7 +45,7 @@ func checkPushVisibility(t *testing.T, f *testfarm.Farm) {
 
 				r := h.At(other).Want(http.StatusOK, http.MethodGet, "/manifests/1", nil, testfarm.AcceptAll...)
 				if !bytes.Equal(r.Body, image.Raw) || r.Header.Get("Content-Type") != image.MediaType {
-					t.Errorf("GET manifest from %s = %d %s %s; want the pushed manifest",
+					t.Errorf("GET manifest from %s returned status %d, type %s, body %s; want the pushed manifest",
 						other.ID(), r.Status, r.Header.Get("Content-Type"), r.Body)
 				}
 				return nil
@@ -69,7 +69,8 @@ func checkTagUpdates(t *testing.T, f *testfarm.Farm) {
 		for _, other := range f.Nodes {
 			lookups = append(lookups, func() error {
 				if got := h.At(other).Resolved("latest"); got != next.Digest.String() {
-					t.Errorf("update %d through %s: tag on %s = %q; want %s", i, n.ID(), other.ID(), got, next.Digest)
+					t.Errorf("after update %d through node %s, node %s resolves the tag to %q; want %s",
+						i, n.ID(), other.ID(), got, next.Digest)
 				}
 				return nil
 			})
@@ -141,7 +142,8 @@ func checkBlobIsolation(t *testing.T, f *testfarm.Farm) {
 		for _, n := range f.Nodes {
 			for _, method := range []string{http.MethodHead, http.MethodGet} {
 				if got := h.At(n).Do(method, path, nil).Status == http.StatusOK; got != want {
-					t.Errorf("%s blob in %s on %s: found = %v; want %v", method, h.Name, n.ID(), got, want)
+					t.Errorf("%s request for the blob in repository %s on node %s: found = %v; want %v",
+						method, h.Name, n.ID(), got, want)
 				}
 			}
 		}

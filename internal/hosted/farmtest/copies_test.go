@@ -9,8 +9,8 @@ import (
 	"github.com/pullonce/pullonce/test/testfarm"
 )
 
-// The farm aims for four replicas of each blob and requires at least three. Two of its three voters keep running, so
-// the catalog keeps its quorum and a push can fail only because there are too few replicas.
+// A push must fail if fewer than MinCopies servers can store it. The catalog keeps its quorum throughout the test, so
+// a lack of replicas is the only possible cause of failure.
 func TestPushRequiresMinCopies(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 4, Change: func(_ int, c *node.Config) {

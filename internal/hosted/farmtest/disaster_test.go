@@ -35,9 +35,9 @@ func loseCatalogs(t *testing.T, f *testfarm.Farm, nodes ...*testfarm.Node) {
 	f.Settle()
 }
 
-// The catalog is first lost on all servers and restored from a backup. It is then lost on all voters but one and
-// restored from the remaining voter.
-func TestRestoreFromBackupAndLastVoter(t *testing.T) {
+// The catalog can be restored from a backup after all servers lose it, and from the last voter's copy after all other
+// voters lose it.
+func TestRestoreCatalogFromBackupOrSurvivingVoter(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 4})
 		h := testfarm.HostedAt(t, f.Nodes[0], "rebuilt/app")
@@ -160,8 +160,8 @@ func checkRestoreRequiresForce(t *testing.T, n *testfarm.Node) {
 	}
 }
 
-// If all servers lose their catalog, they bootstrap an empty one, and all hosted blobs appear to be unreferenced.
-// Garbage collection must keep these blobs so that a restore can recover the images.
+// Garbage collection must keep all hosted blobs after every server loses its catalog, so that a restore can recover
+// the images. The new, empty catalog makes these blobs appear unreferenced.
 func TestGCKeepsBlobsAfterCatalogLoss(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 3, Change: func(_ int, c *node.Config) {

@@ -21,7 +21,7 @@ import (
 // An agent relays pushes to another server if its preferred server has no disk space (P13).
 func TestPushAvoidsFullServer(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
-		// The agent prefers the full server, which is in its zone.
+		// Put the server with the full disk in the agent's zone, so that the agent prefers it.
 		f := testfarm.Start(t, testfarm.Options{Servers: 3, Agents: 1, Change: func(i int, c *node.Config) {
 			if i == 0 || i == 3 {
 				c.Zone = "near"
@@ -108,8 +108,8 @@ func TestGCKeepsContentWithSkewedLeaderClock(t *testing.T) {
 	})
 }
 
-// A follower with a skewed clock must not collect garbage. It polls only the leader, so it may never have compared its
-// clock with the third server's (P5).
+// A follower with a skewed clock must refuse to collect garbage, even if it has compared its clock only with the
+// leader's and not with the other follower's (P5).
 func TestGCFailsWithSkewedFollowerClock(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f, setClock := startWithClocks(t)

@@ -128,8 +128,8 @@ func TestGCRemovesOnlyUnreferencedBlobs(t *testing.T) {
 	})
 }
 
-// Clients push manifests just as the grace period for their blobs expires, while garbage collection runs continuously.
-// They upload any deleted blobs again. Every image whose push returned 201 must be complete afterwards (P5).
+// Every successfully pushed image must be complete, even while garbage collection runs continuously (P5). Clients push
+// each manifest just as the grace period for its blobs expires, and upload any deleted blobs again.
 func TestGCDuringPushKeepsImagesComplete(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		const grace = 4 * time.Second

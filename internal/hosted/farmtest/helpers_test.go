@@ -25,7 +25,7 @@ func wantRejected(
 	}
 	if err := json.Unmarshal(r.Body, &e); err != nil ||
 		len(e.Errors) != 1 || e.Errors[0].Code != code || e.Errors[0].Message == "" {
-		h.T.Errorf("%s %s on %s = %d %s; want a single %s error with a message",
+		h.T.Errorf("%s %s on node %s returned status %d and body %s; want a single %s error with a message",
 			method, path, h.Node.ID(), r.Status, r.Body, code)
 	}
 	return r

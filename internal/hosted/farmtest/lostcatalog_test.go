@@ -112,8 +112,8 @@ func TestCatalogLossBlocksPushesAndKeepsPins(t *testing.T) {
 	})
 }
 
-// Agents search for replacement servers without waiting for gossip to declare the old servers dead, so the new servers
-// quickly learn that a catalog was lost.
+// Replacement servers must learn within seconds that a catalog was lost, because agents contact them without waiting
+// for gossip to declare the old servers dead.
 func TestCatalogLossDetectedWithinSeconds(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 3, Agents: 2})
@@ -135,7 +135,7 @@ func TestCatalogLossDetectedWithinSeconds(t *testing.T) {
 }
 
 // After an operator restores an empty catalog, returning hosts that remember the old catalog do not block pushes.
-func TestRestoreEmptyToleratesReturningHosts(t *testing.T) {
+func TestRestoreEmptyCatalogToleratesReturningHosts(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 3, Agents: 2})
 		testfarm.SetUser(t, f, f.Nodes[0], "alice", "a")
@@ -177,7 +177,7 @@ func TestRestoreFromSingleSurvivingServer(t *testing.T) {
 		f.Nodes = append(f.Nodes, old)
 		old.Start()
 
-		// Give the empty catalog's followers time to detect that their leader has left.
+		// Give the new servers time to detect that their empty catalog has lost its leader.
 		time.Sleep(time.Minute)
 		// Even without a quorum, the permissions stored on the old server apply.
 		testfarm.WantAnonymousPushes(t, f, http.StatusUnauthorized)
@@ -234,7 +234,8 @@ func TestTokenRotationBlocksPushesUntilRestore(t *testing.T) {
 	})
 }
 
-// The only server is compromised and replaced. The agent must remember the old catalog even after its token changes.
+// An agent must remember the old catalog after its token changes, so that replacing the only server is detected as a
+// catalog loss.
 func TestCatalogLossDetectedAfterTokenRotation(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 1})
@@ -287,8 +288,8 @@ func TestRestoreRejectedOnPartitionedServer(t *testing.T) {
 	})
 }
 
-// An agent that remembers a lost catalog rejoins a farm whose new catalog is already in use. The status must report
-// the conflict, and a forced restore must keep the new catalog's users.
+// The status must report a conflict if an agent that remembers a lost catalog rejoins a farm whose new catalog is
+// already in use. A forced restore must then keep the new catalog's users.
 func TestStatusReportsHostWithOldCatalog(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 3, Agents: 1})
@@ -318,7 +319,8 @@ func TestStatusReportsHostWithOldCatalog(t *testing.T) {
 	})
 }
 
-// After all servers shut down, the agents must reach the replacement servers before any push is accepted.
+// If all servers are shut down and replaced, the new servers must not accept any push before the agents tell them that
+// a catalog was lost.
 func TestCatalogLossDetectedBeforeFirstPush(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 3, Agents: 2})

@@ -77,7 +77,7 @@ func TestCompromisedAgentCannotBypassAuth(t *testing.T) {
 			{"valid credentials", "alice:a", http.MethodPut, v2 + "/manifests/new", http.StatusCreated},
 		} {
 			if got := testfarm.RelayRequest(ctx, target, c.creds, c.method, c.uri, latest.Raw); got != c.want {
-				t.Errorf("%s: %s %s = %d; want %d", c.name, c.method, c.uri, got, c.want)
+				t.Errorf("%s: relayed request %s %s returned status %d; want %d", c.name, c.method, c.uri, got, c.want)
 			}
 		}
 
@@ -124,7 +124,7 @@ func attackCatalog(t *testing.T, target *attacker.Target, catalogID string) {
 		call = "/pullonce." + call
 		err := target.Send(t.Context(), call, &emptypb.Empty{})
 		if grpcstatus.Code(err) != codes.PermissionDenied || !slices.Contains(attacker.Methods(), call) {
-			t.Errorf("Send(%s) = %v; want PermissionDenied from a registered method", call, err)
+			t.Errorf("attacker's call to %s = %v; want the method to exist and return PermissionDenied", call, err)
 		}
 	}
 

@@ -12,8 +12,8 @@ import (
 	"github.com/pullonce/pullonce/test/testfarm"
 )
 
-// A farm with three voters and one non-voter loses its quorum twice. First the leader and a follower stop, and then
-// both followers stop. Pulls must keep working, while writes and listings return 503.
+// Without a quorum, pulls must keep working, while writes and listings return 503. The test loses the quorum twice:
+// first by stopping the leader and a follower, and then by stopping both followers.
 func TestNoQuorumAllowsOnlyPulls(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 4})
@@ -127,7 +127,7 @@ func checkWithoutQuorum(h testfarm.HostedRepository, m testfarm.Document, big, u
 	}
 }
 
-func TestNoQuorumStaleTagsExpire(t *testing.T) {
+func TestNoQuorumStopsServingTagsAfterTTL(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 2, Change: func(_ int, c *node.Config) {
 			c.Hosted.StaleTagTTL = time.Second
@@ -143,7 +143,7 @@ func TestNoQuorumStaleTagsExpire(t *testing.T) {
 	})
 }
 
-func TestNoQuorumPullAfterVoterRestart(t *testing.T) {
+func TestNoQuorumAllowsPullAfterVoterRestart(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 2})
 		n := f.Nodes[0]

@@ -39,8 +39,8 @@ func TestUploadSurvivesNodeRestart(t *testing.T) {
 	})
 }
 
-// A push fails with 503 because there are too few replicas or there is no quorum. Once the servers are back, the client
-// can retry the final request without uploading the data again.
+// If committing an upload fails with 503 because servers are down, the client can retry the commit once they are back,
+// without uploading the data again.
 func TestUploadCommitCanBeRetried(t *testing.T) {
 	t.Parallel()
 	for _, tt := range []struct {

@@ -14,8 +14,8 @@ import (
 	"github.com/pullonce/pullonce/test/testfarm"
 )
 
-// Password hashing is deliberately slow. Only a user's first push may incur that cost, on both the receiving node and
-// the leader.
+// Only a user's first push may incur the cost of password hashing, which is deliberately slow. Both the receiving node
+// and the leader must cache the result.
 func TestPushCachesPasswordVerification(t *testing.T) {
 	testfarm.TestAlone(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 1})

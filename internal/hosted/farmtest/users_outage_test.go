@@ -10,8 +10,8 @@ import (
 	"github.com/pullonce/pullonce/test/testfarm"
 )
 
-// One of three voters is down when the farm's first user is added, and later becomes the only running voter. Its stale
-// catalog must not give anonymous clients access to hosted content.
+// A voter with a stale catalog must not give anonymous clients access to hosted content. The voter is down when the
+// farm's first user is added, and later becomes the only running voter.
 func TestAnonymousReadsDeniedWithStaleVoter(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 4})
@@ -49,7 +49,7 @@ func TestAnonymousReadsDeniedWithStaleVoter(t *testing.T) {
 			return min(a, b) >= 2
 		})
 
-		// The status is 401 rather than 503 if the other server has replaced the stale voter in the meantime.
+		// Expect 503, or 401 if the non-voting server has meanwhile replaced the stale voter.
 		for range 3 {
 			for _, n := range []*testfarm.Node{other, stale} {
 				r := n.Request(t.Context(), http.MethodGet, path)

@@ -81,7 +81,7 @@ func TestUsersAndPermissionsApplyToAllNodes(t *testing.T) {
 	})
 }
 
-func TestPermissionsWithOldPrefixRaiseAlarm(t *testing.T) {
+func TestPermissionsWithOutdatedHostedPrefixRaiseAlarm(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 1})
 		n := f.Nodes[0]

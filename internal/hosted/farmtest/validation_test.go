@@ -47,7 +47,8 @@ func checkNonHostedNames(t *testing.T, f *testfarm.Farm) {
 			r := wantRejected(h, http.StatusForbidden, "DENIED", q[0], q[1], bytes.NewReader(raw), "Content-Type",
 				oci.MediaTypeOCIManifest)
 			if !strings.Contains(string(r.Body), "farm.internal/") {
-				t.Errorf("%s %s in %s: body = %s; want it to mention the hosted prefix", q[0], q[1], name, r.Body)
+				t.Errorf("%s %s in repository %s returned body %s; want it to mention the hosted prefix",
+					q[0], q[1], name, r.Body)
 			}
 		}
 	}
@@ -160,7 +161,8 @@ func checkSHA512(t *testing.T, f *testfarm.Farm) {
 		for _, ref := range []string{manifestDigest.String(), "1"} {
 			r := h.At(n).Want(http.StatusOK, http.MethodGet, "/manifests/"+ref, nil, testfarm.AcceptAll...)
 			if !bytes.Equal(r.Body, m.Raw) || r.Header.Get("Docker-Content-Digest") != manifestDigest.String() {
-				t.Errorf("GET %s = %v %s; want the pushed manifest and its SHA-512 digest", ref, r.Header, r.Body)
+				t.Errorf("GET manifest %s returned headers %v and body %s; want the pushed manifest and SHA-512 digest",
+					ref, r.Header, r.Body)
 			}
 		}
 	}

@@ -12,7 +12,7 @@ import (
 
 // If the Host header is the hosted prefix, repository names omit that prefix. For example, team/app on the host
 // farm.internal is the same repository as farm.internal/team/app on the node's own address.
-func TestPushWithFarmHostHeader(t *testing.T) {
+func TestPushWithHostedPrefixAsHostHeader(t *testing.T) {
 	p, _ := registrytest.NewPusher(t)
 	send := func(method, path, body string) *http.Response {
 		t.Helper()

@@ -43,7 +43,7 @@ func TestNoQuorumReturns503WithRetryAfter(t *testing.T) {
 	} {
 		registrytest.WantError(t, what, got, 503, "UNAVAILABLE")
 		if got.Header.Get("Retry-After") != "5" || !strings.Contains(got.Body, "quorum") {
-			t.Errorf("%s: response = %v %s; want Retry-After: 5 and a body that mentions the quorum",
+			t.Errorf("%s returned headers %v and body %s; want Retry-After: 5 and a body that mentions the quorum",
 				what, got.Header, got.Body)
 		}
 	}
@@ -175,7 +175,7 @@ func TestUploadResumesOnNewConnection(t *testing.T) {
 		var received string
 		for deadline := time.Now().Add(3 * time.Minute); received != "0-599" &&
 			time.Now().Before(deadline); time.Sleep(time.Millisecond) {
-			// A 503 response means that the first request is about to finish.
+			// A 503 response means that the interrupted PATCH request has not released the upload yet.
 			if a := p.Do("GET", location, nil); a.Status == http.StatusNoContent {
 				received = a.Header.Get("Range")
 			} else if a.Status != http.StatusServiceUnavailable {
@@ -191,7 +191,7 @@ func TestUploadResumesOnNewConnection(t *testing.T) {
 	}
 }
 
-func TestUploadTakeoverByLaterRequest(t *testing.T) {
+func TestUploadCanBeTakenOverByLaterRequest(t *testing.T) {
 	for range 20 {
 		if tryTakeover(t) {
 			return
@@ -219,7 +219,7 @@ func TestUploadTakeoverInterruptsWriter(t *testing.T) {
 }
 
 // tryTakeover sends two overlapping PATCH requests for one upload and reports whether the second request succeeded.
-// The second request can lose if the server receives the two out of order.
+// The second request can fail if the server receives the two out of order.
 func tryTakeover(t *testing.T) bool {
 	p, _ := registrytest.NewPusher(t)
 	location := p.Start()
@@ -239,7 +239,8 @@ func tryTakeover(t *testing.T) bool {
 		}
 	}
 	if got.Status != 409 && (got.Status != 202 || got.Header.Get("Range") != "0-100") {
-		t.Errorf("second PATCH = %d %v; want 409, or 202 with Range 0-100", got.Status, got.Header)
+		t.Errorf("second PATCH returned status %d and headers %v; want 409, or 202 with Range 0-100",
+			got.Status, got.Header)
 	}
 
 	_ = writer.Close()
@@ -356,7 +357,7 @@ func TestUploadAboveMinimumRateSucceeds(t *testing.T) {
 		got := c.do("PATCH", location, &slowReader{pause: time.Second, n: 20 << 10, reads: 1200}) // 1.17 MiB a minute
 		if got.Status != 202 ||
 			got.Header.Get("Range") != fmt.Sprintf("0-%d", 1200*20<<10-1) || time.Since(begin) < 20*time.Minute {
-			t.Errorf("slow PATCH took %v and returned %d %v %s; want 202 with the full range after at least 20m",
+			t.Errorf("slow PATCH took %v: status %d, headers %v, body %s; want at least 20m, 202 and the full range",
 				time.Since(begin), got.Status, got.Header, got.Body)
 		}
 	})
@@ -501,10 +502,11 @@ func FuzzPush(f *testing.F) {
 		w := httptest.NewRecorder()
 		handler.ServeHTTP(w, r.WithContext(t.Context()))
 		if w.Code >= 500 && store.Store.Usage().Uploads < 4096 {
-			t.Errorf("%s %q = %d %s; want a status below 500", method, target, w.Code, w.Body)
+			t.Errorf("%s request for %q returned status %d and body %s; want a status below 500",
+				method, target, w.Code, w.Body)
 		}
 		if w.Code >= 400 && !strings.HasPrefix(w.Body.String(), `{"errors":[{"code":"`) {
-			t.Errorf("%s %q = %d with body %q; want an OCI error response",
+			t.Errorf("%s request for %q returned status %d and body %q; want an OCI error response",
 				method, target, w.Code, w.Body)
 		}
 	})

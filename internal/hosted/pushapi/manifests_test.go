@@ -26,7 +26,7 @@ func TestManifestPushListAndDelete(t *testing.T) {
 			resp := p.Want(200, "GET", path, nil)
 			if resp.Body != string(raw) ||
 				resp.Header.Get("Content-Type") != mediaType || resp.Header.Get("Docker-Content-Digest") != d.String() {
-				t.Errorf("GET %s = %v %s; want the pushed manifest, media type and digest",
+				t.Errorf("GET %s returned headers %v and body %s; want the pushed manifest, media type and digest",
 					path, resp.Header, resp.Body)
 			}
 		}
@@ -225,7 +225,7 @@ func TestManifestPushRejectsInvalidInput(t *testing.T) {
 }
 
 // Only OCI manifests may omit the mediaType field, so the same bytes cannot also be pushed with a Docker media type.
-func TestManifestDockerTypesRequireMediaType(t *testing.T) {
+func TestManifestInDockerFormatRequiresMediaTypeField(t *testing.T) {
 	p, _ := registrytest.NewPusher(t)
 	config, _ := json.Marshal(p.Blob([]byte("{}")))
 	for _, c := range []struct{ raw, ociType, dockerType string }{

@@ -50,7 +50,7 @@ func TestORASPushAndListReferrers(t *testing.T) {
 		t.Errorf("Referrers() = %v, %v; want only the pushed artifact, with its annotations", found, err)
 	}
 
-	// The client must not have fallen back to the referrers tag schema.
+	// The client must not have created a sha256-* tag, which it does if a registry lacks the referrers API.
 	if got := p.Want(200, "GET", "/tags/list", nil).Body; strings.Contains(got, "sha256-") {
 		t.Errorf("tags = %s; want no sha256-* referrers fallback tag", got)
 	}

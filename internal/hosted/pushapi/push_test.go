@@ -246,7 +246,7 @@ func TestPushRequiresHostedRepository(t *testing.T) {
 	} {
 		method, path, _ := strings.Cut(request, " ")
 		if got := p.Do(method, path, nil); got.Status != status {
-			t.Errorf("%s = %d %s; want %d", request, got.Status, got.Body, status)
+			t.Errorf("request %s returned status %d and body %s; want status %d", request, got.Status, got.Body, status)
 		}
 	}
 

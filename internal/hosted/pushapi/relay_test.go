@@ -50,7 +50,7 @@ func TestRelayPreservesRepositoryName(t *testing.T) {
 
 		upload := registrytest.Send(t, agent, c.host, "POST", base+"/blobs/uploads/?"+c.ns, nil).Header.Get("Location")
 		if !strings.HasPrefix(upload, base+"/blobs/uploads/s1_") || !strings.HasSuffix(upload, c.ns) {
-			t.Fatalf("%+v: upload Location = %q; want it to contain the requested repository name and the server ID",
+			t.Fatalf("case %+v: upload Location = %q; want it to contain the requested repository and the server ID",
 				c, upload)
 		}
 
@@ -62,14 +62,14 @@ func TestRelayPreservesRepositoryName(t *testing.T) {
 
 		a := registrytest.Send(t, agent, c.host, "PUT", upload+"?digest="+d+"&"+c.ns, strings.NewReader(text))
 		if a.Status != http.StatusCreated || !strings.HasPrefix(a.Header.Get("Location"), base+"/blobs/"+d) {
-			t.Errorf("%+v: PUT = %d, %v; want 201 and a Location with the requested repository name",
+			t.Errorf("case %+v: PUT returned status %d, headers %v; want 201 and a Location in the same repository",
 				c, a.Status, a.Header)
 		}
 
 		a = registrytest.Send(t, agent, c.host, "POST",
 			"/v2/"+c.prefix+"other/blobs/uploads/?mount="+d+"&from="+c.prefix+"team/app&"+c.ns, nil)
 		if a.Status != http.StatusCreated {
-			t.Errorf("%+v: mount = %d %s; want 201", c, a.Status, a.Body)
+			t.Errorf("case %+v: blob mount returned status %d and body %s; want 201", c, a.Status, a.Body)
 		}
 	}
 }

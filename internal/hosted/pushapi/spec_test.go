@@ -106,7 +106,7 @@ func TestPushDrainsRejectedBody(t *testing.T) {
 			continue
 		}
 		if resp.StatusCode != c.status || !resp.Close {
-			t.Errorf("%s: status = %d, Close = %v; want %d, true",
+			t.Errorf("%s: response status = %d, connection closed = %v; want %d and a closed connection",
 				c.name, resp.StatusCode, resp.Close, c.status)
 		}
 		_ = resp.Body.Close()

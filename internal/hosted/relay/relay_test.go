@@ -74,7 +74,7 @@ func respondWith(status int) http.HandlerFunc {
 	return func(w http.ResponseWriter, _ *http.Request) { w.WriteHeader(status) }
 }
 
-func TestPassPreservesRequestAndResponse(t *testing.T) {
+func TestRelayPreservesRequestAndResponse(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		sent := bytes.Repeat([]byte("0123456789"), 100_000)
 		c := newClient(t, func(w http.ResponseWriter, r *http.Request) {
@@ -91,12 +91,13 @@ func TestPassPreservesRequestAndResponse(t *testing.T) {
 		got, err := c.Pass(r, "")
 		if err != nil || got.Status != http.StatusAccepted ||
 			string(got.Body) != "thanks" || got.Header.Get("Location") != "PATCH farm.internal/v2/app?a=b Basic x" {
-			t.Errorf("Pass() = %+v, %v; want 202 with the handler's body and Location header", got, err)
+			t.Errorf("relayed request returned %+v, %v; want status 202 with the handler's body and Location header",
+				got, err)
 		}
 	})
 }
 
-func TestPassFailsOverOnlyWhenSafe(t *testing.T) {
+func TestRelayFailsOverOnlyWhenSafe(t *testing.T) {
 	for _, c := range []struct {
 		name, method, server string
 		near                 http.HandlerFunc
@@ -113,16 +114,16 @@ func TestPassFailsOverOnlyWhenSafe(t *testing.T) {
 			got, err := newClient(t, c.near, respondWith(http.StatusCreated)).Pass(httptest.NewRequest(c.method, "/v2/",
 				nil), c.server)
 			if !errors.Is(err, c.wantErr) {
-				t.Errorf("%s: Pass() error = %v; want %v", c.name, err, c.wantErr)
+				t.Errorf("%s: relaying the request returned error %v; want %v", c.name, err, c.wantErr)
 			}
 			if err == nil && got.Server != c.want {
-				t.Errorf("%s: Pass() used server %s; want %s", c.name, got.Server, c.want)
+				t.Errorf("%s: request was relayed to server %s; want %s", c.name, got.Server, c.want)
 			}
 		})
 	}
 }
 
-func TestPassPropagatesBodyReadError(t *testing.T) {
+func TestRelayPropagatesBodyReadError(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		read := make(chan error, 1)
 		c := newClient(t, func(_ http.ResponseWriter, r *http.Request) {
@@ -133,7 +134,7 @@ func TestPassPropagatesBodyReadError(t *testing.T) {
 		broken := errors.New("client disconnected")
 		body := io.MultiReader(strings.NewReader("half"), slowReader{iotest.ErrReader(broken)})
 		if _, err := c.Pass(httptest.NewRequest(http.MethodPut, "/v2/", body), ""); !errors.Is(err, broken) {
-			t.Errorf("Pass() error = %v; want %v", err, broken)
+			t.Errorf("relaying a request with an unreadable body returned error %v; want %v", err, broken)
 		}
 		if err := <-read; !errors.Is(err, io.ErrUnexpectedEOF) {
 			t.Errorf("server's body read error = %v; want ErrUnexpectedEOF", err)
@@ -149,7 +150,7 @@ func (s slowReader) Read(p []byte) (int, error) {
 	return s.Reader.Read(p)
 }
 
-func TestPassHonorsServerReadDeadline(t *testing.T) {
+func TestRelayHonorsServerReadDeadline(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newClient(t, func(w http.ResponseWriter, r *http.Request) {
 			err := http.NewResponseController(w).SetReadDeadline(time.Now().Add(time.Second))
@@ -160,7 +161,7 @@ func TestPassHonorsServerReadDeadline(t *testing.T) {
 
 		got, err := c.Pass(httptest.NewRequest(http.MethodPut, "/v2/", slowReader{strings.NewReader("late")}), "")
 		if err != nil || got.Status != http.StatusRequestTimeout {
-			t.Errorf("Pass() with a slow body = %+v, %v; want status 408", got, err)
+			t.Errorf("relaying a request with a slow body returned %+v, %v; want status 408", got, err)
 		}
 	})
 }

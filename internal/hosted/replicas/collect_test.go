@@ -11,7 +11,7 @@ import (
 // longCheckInterval makes replica checks infrequent, which speeds up tests that simulate several hours.
 func longCheckInterval(c *Config) { c.CheckInterval = 5 * time.Minute }
 
-// collect starts garbage collection from s1 and returns the total number of replicas removed.
+// collect starts garbage collection on server s1 and returns the total number of replicas removed.
 func (f *farm) collect(dryRun bool, unlinked ...oci.Digest) (blobs int64, err error) {
 	for _, c := range f.node("s1").Collect(f.t.Context(), dryRun, unlinked) {
 		blobs += c.Blobs
@@ -49,27 +49,29 @@ func TestCollectKeepsBlobPushedDuringRun(t *testing.T) {
 
 		f.onLinkQuery = func() { _ = f.node("s2").Replicate(t.Context(), d, "") }
 		if blobs, err := f.collect(false); blobs != 0 || err != nil || f.holders(d) != 3 {
-			t.Errorf("Collect() = %d, %v, leaving %d replicas; want 0, nil, leaving 3", blobs, err, f.holders(d))
+			t.Errorf("garbage collection removed %d replicas (error: %v) and left %d; want 0 removed and 3 left",
+				blobs, err, f.holders(d))
 		}
 	})
 }
 
 // Garbage collection removes nothing if the server has just restarted or if its blobs belong to a different catalog.
-func TestCollectAfterRestartOrCatalogChange(t *testing.T) {
+func TestCollectKeepsBlobsAfterRestartOrCatalogChange(t *testing.T) {
 	withFarm(t, 1, longCheckInterval, func(t *testing.T, f *farm) {
 		d, _ := f.node("s1").replicate(100)
 		time.Sleep(2 * time.Hour)
 
 		f.node("s1").restart()
 		if blobs, err := f.collect(false); blobs != 0 || err != nil {
-			t.Errorf("Collect() after restart = %d, %v; want 0, nil", blobs, err)
+			t.Errorf("garbage collection after a restart removed %d replicas (error: %v); want 0 and no error",
+				blobs, err)
 		}
 
 		time.Sleep(2 * time.Hour)
 		errOwner := errors.New("another catalog")
 		f.withLock(func() { f.ownerErr = errOwner })
 		if _, err := f.collect(false); !errors.Is(err, errOwner) || f.holders(d) != 1 {
-			t.Errorf("Collect() with a different catalog = %v, leaving %d replicas; want %q, leaving 1",
+			t.Errorf("Collect() with a different catalog returned %v and left %d replicas; want error %q and 1 replica",
 				err, f.holders(d), errOwner)
 		}
 	})

@@ -52,7 +52,7 @@ const (
 	settleTime = 10 * time.Second
 )
 
-// content is an immutable implementation of Content.
+// content is an immutable snapshot of the digests in the fake catalog. It implements Content.
 type content struct {
 	index   uint64
 	digests []oci.Digest
@@ -139,12 +139,12 @@ func (f *farm) holders(d oci.Digest) (count int) {
 	return count
 }
 
-// wantHolders fails the test unless every linked blob has between lo and hi replicas, inclusive.
+// wantHolders fails the test unless every blob in the catalog has between lo and hi replicas, inclusive.
 func (f *farm) wantHolders(when string, lo, hi int) {
 	f.t.Helper()
 	for d := range f.Local().Digests() {
 		if got := f.holders(d); got < lo || got > hi {
-			f.t.Fatalf("%s: %d servers have %s; want %d to %d", when, got, d, lo, hi)
+			f.t.Fatalf("%s: %d servers store blob %s; want %d to %d", when, got, d, lo, hi)
 		}
 	}
 }

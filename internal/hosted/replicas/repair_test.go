@@ -16,8 +16,8 @@ import (
 	"github.com/pullonce/pullonce/test/testsize"
 )
 
-// The servers are replaced one at a time by servers with empty disks. Each replacement begins as soon as the previous
-// new server is ready, and no blob may be lost (P5, P13).
+// No blob may be lost when the servers are replaced, one at a time, by servers with empty disks (P5, P13). Each
+// replacement begins as soon as the previous new server is ready.
 func TestRepairDuringRollingReplacement(t *testing.T) {
 	modes := []struct {
 		name      string
@@ -81,7 +81,7 @@ func replaceAll(f *farm, servers int, startFirst bool, stop func(*node)) {
 }
 
 // A new server takes over a missing server's replicas without waiting for the repair delay.
-func TestRepairFillsReplacementImmediately(t *testing.T) {
+func TestRepairCopiesToReplacementServerImmediately(t *testing.T) {
 	withFarm(t, 5, nil, func(_ *testing.T, f *farm) {
 		f.node("s1").push(40, 100)
 		time.Sleep(settleTime)
@@ -122,8 +122,8 @@ func TestRepairNotTriggeredByRestart(t *testing.T) {
 	})
 }
 
-// The catalog drops an unreachable voter within seconds if another server can vote instead. That alone must not trigger
-// a repair, because the voter may return. If a new server has replaced it, the repair starts without delay.
+// Dropping an unreachable voter from the catalog must not trigger an immediate repair, because the voter may return.
+// If a new server has replaced the voter, the repair starts without delay.
 func TestRepairDelayedForDroppedVoter(t *testing.T) {
 	withFarm(t, 4, nil, func(t *testing.T, f *farm) {
 		drop := func(id string) {
@@ -165,7 +165,7 @@ func TestRepairAfterOperatorRemovesServer(t *testing.T) {
 }
 
 // If a server stops shortly after a new server joins, the new server takes over its replicas without delay.
-func TestRepairWhenReplacementJoinsFirst(t *testing.T) {
+func TestRepairIsImmediateIfReplacementJoinedEarlier(t *testing.T) {
 	withFarm(t, 3, nil, func(t *testing.T, f *farm) {
 		f.node("s1").push(20, 100)
 		time.Sleep(Default("").RepairDelay)
@@ -223,7 +223,7 @@ func TestRepairReplacesCorruptReplica(t *testing.T) {
 	})
 }
 
-func TestLostBlobDoesNotBlockReadyOrHandOver(t *testing.T) {
+func TestLostBlobDoesNotBlockReadinessOrDrain(t *testing.T) {
 	withFarm(t, 3, nil, func(t *testing.T, f *farm) {
 		last := f.node("s1")
 		last.push(1, 100)
@@ -236,7 +236,7 @@ func TestLostBlobDoesNotBlockReadyOrHandOver(t *testing.T) {
 		s := last.Stats()
 		if s.Lost != 1 || s.AtRiskBlobs != 1 || s.UnderreplicatedBlobs != 2 ||
 			!last.IsLost(lost) || last.Ready() != nil {
-			t.Errorf("Stats() = %+v, Ready() = %v; want 1 blob lost, 1 at risk, 2 under-replicated, and nil",
+			t.Errorf("Stats() = %+v, Ready() = %v; want 1 blob lost, 1 at risk, 2 under-replicated, and a ready server",
 				s, last.Ready())
 		}
 
@@ -250,7 +250,7 @@ func TestLostBlobDoesNotBlockReadyOrHandOver(t *testing.T) {
 }
 
 // A new server does not become ready while the only server that has a blob is unresponsive.
-func TestReadyWaitsForUnresponsiveSource(t *testing.T) {
+func TestServerNotReadyWhileOnlyReplicaIsUnreachable(t *testing.T) {
 	withFarm(t, 1, nil, func(t *testing.T, f *farm) {
 		d := f.node("s1").push(1, 100)
 		f.node("s1").hangs.Store(true)
@@ -268,7 +268,7 @@ func TestReadyWaitsForUnresponsiveSource(t *testing.T) {
 	})
 }
 
-func TestReadyReportsFullDisk(t *testing.T) {
+func TestServerNotReadyWithFullDisk(t *testing.T) {
 	withFarm(t, 2, nil, func(t *testing.T, f *farm) {
 		f.node("s1").push(1, 100)
 		f.tuneStore = func(c *blobstore.Config) { c.MaxHosted = 1 }
@@ -282,7 +282,7 @@ func TestReadyReportsFullDisk(t *testing.T) {
 }
 
 // RepairRate limits background repairs, but not the transfers from a draining server.
-func TestRepairRateLimitExemptsHandOver(t *testing.T) {
+func TestRepairRateLimitDoesNotApplyToDrain(t *testing.T) {
 	withFarm(t, 2, func(c *Config) { c.RepairRate = 100 << 10 }, func(t *testing.T, f *farm) {
 		f.node("s1").push(4, partBytes)
 
@@ -328,7 +328,7 @@ func TestHandOverFailsWithTooFewServers(t *testing.T) {
 
 // A server keeps a surplus replica until all of the blob's assigned servers have stored it. It also keeps replicas
 // that belong to a different catalog.
-func TestReleaseWaitsForAssignedServers(t *testing.T) {
+func TestSurplusReplicaKeptUntilAssignedServersHaveBlob(t *testing.T) {
 	withFarm(t, 3, nil, func(_ *testing.T, f *farm) {
 		f.node("s1").push(30, 100)
 		f.tuneStore = func(c *blobstore.Config) { c.MaxHosted = 1 }
@@ -352,9 +352,9 @@ func TestReleaseWaitsForAssignedServers(t *testing.T) {
 	})
 }
 
-// Two servers disagree about a blob's placement, and each tries to release its replica because the other has one. At
-// least one replica must remain.
-func TestReleaseRaceKeepsOneReplica(t *testing.T) {
+// At least one replica must remain if two servers disagree about a blob's placement and each tries to delete its own
+// replica because the other has one.
+func TestSurplusReplicaRemovalRaceKeepsOneCopy(t *testing.T) {
 	withFarm(t, 2, nil, func(t *testing.T, f *farm) {
 		for range 50 {
 			d, err := f.node("s1").replicate(10)
@@ -369,7 +369,8 @@ func TestReleaseRaceKeepsOneReplica(t *testing.T) {
 				go func() { errs <- n.release(t.Context(), []task{{d, n.roster.servers()[1-i : 2-i]}}) }()
 			}
 			if err := errors.Join(<-errs, <-errs); err != nil || f.holders(d) == 0 {
-				t.Fatalf("release() = %v, leaving %d replicas; want nil, leaving at least 1", err, f.holders(d))
+				t.Fatalf("releasing both replicas at once returned %v and left %d; want no error and at least 1 left",
+					err, f.holders(d))
 			}
 		}
 
@@ -423,7 +424,7 @@ func BenchmarkPlan(b *testing.B) {
 }
 
 // A draining server hands over all of its blobs, even if the catalog no longer lists them (P18).
-func TestHandOverIncludesUnlinkedBlobs(t *testing.T) {
+func TestHandOverIncludesBlobsMissingFromCatalog(t *testing.T) {
 	withFarm(t, 1, func(c *Config) { c.Grace = 10 * time.Minute }, func(t *testing.T, f *farm) {
 		n := f.node("s1")
 		d := n.push(1, 100)
@@ -434,7 +435,7 @@ func TestHandOverIncludesUnlinkedBlobs(t *testing.T) {
 		f.add("s3")
 		n.announce(member.Draining)
 		if err := n.HandOver(t.Context()); err != nil || f.holders(d) != 3 {
-			t.Errorf("HandOver() = %v, leaving %d replicas; want nil, leaving 3", err, f.holders(d))
+			t.Errorf("HandOver() returned %v and left %d replicas; want no error and 3 replicas", err, f.holders(d))
 		}
 	})
 }

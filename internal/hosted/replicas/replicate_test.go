@@ -65,7 +65,7 @@ func TestReplicateRequiresMinCopies(t *testing.T) {
 	})
 }
 
-// A push stops waiting for slow servers only when it has enough replicas (P5).
+// A push must fail if unresponsive servers prevent it from storing enough replicas (P5).
 func TestReplicateFailsWhenTooManyServersHang(t *testing.T) {
 	withFarm(t, 3, nil, func(t *testing.T, f *farm) {
 		f.node("s2").hangs.Store(true)
@@ -128,7 +128,7 @@ func TestReplicateWithoutLocalCopy(t *testing.T) {
 	})
 }
 
-func TestForwardStreamsUploadBeforeCommit(t *testing.T) {
+func TestUploadIsForwardedToReplicasBeforeCommit(t *testing.T) {
 	withFarm(t, 3, nil, func(t *testing.T, f *farm) {
 		n := f.node("s1")
 		ctx := t.Context()
@@ -159,7 +159,7 @@ func TestForwardStreamsUploadBeforeCommit(t *testing.T) {
 	})
 }
 
-func TestForwardCleansUpCancelledUpload(t *testing.T) {
+func TestUploadCancellationRemovesForwardedData(t *testing.T) {
 	withFarm(t, 2, nil, func(t *testing.T, f *farm) {
 		n := f.node("s1")
 		u, err := n.store.StartUpload(oci.Repository{Upstream: "farm.internal", Path: "app"}, oci.SHA256)
@@ -205,13 +205,13 @@ func TestStoreRejectsCorruptReplica(t *testing.T) {
 			return n.peers.store(t.Context(), to, head, corruptSource{from, other})
 		})
 		if err == nil || !strings.Contains(err.Error(), "does not match") || f.holders(other) != 0 {
-			t.Errorf("store(corrupt data) = %v, creating %d replicas; want a digest mismatch and 0 replicas",
+			t.Errorf("sending corrupt data returned %v and created %d replicas; want a digest mismatch and 0 replicas",
 				err, f.holders(other))
 		}
 	})
 }
 
-func TestPlaceBalancesServersAndZones(t *testing.T) {
+func TestPlacementBalancesServersAndZones(t *testing.T) {
 	var servers []*server
 	for i, zone := range []string{"a", "a", "b", "b", "c", "c"} {
 		servers = append(servers, &server{Member: member.Member{ID: fmt.Sprint("s", i), Zone: zone}})

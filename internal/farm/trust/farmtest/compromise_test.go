@@ -126,7 +126,7 @@ func TestRevokeWithoutQuorumReachesOfflineNodes(t *testing.T) {
 	})
 }
 
-// This test follows the documented recovery procedure for a compromised agent (P12).
+// After an agent is compromised, replacing and revoking the agent token as documented must lock out the attacker (P12).
 func TestAgentTokenRotationLocksOutAttacker(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 3})
@@ -179,7 +179,7 @@ func TestAgentTokenRotationLocksOutAttacker(t *testing.T) {
 	})
 }
 
-// This test follows the documented recovery procedure for a compromised server (P12).
+// After a server is compromised, replacing all tokens as documented must lock out the attacker (P12).
 func TestServerTokenRotationLocksOutAttacker(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 1})

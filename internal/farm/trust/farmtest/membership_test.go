@@ -45,7 +45,7 @@ func TestCheckSeedsValidatesTokenAndAddress(t *testing.T) {
 	})
 }
 
-// An agent advertises a wrong peer address. CheckSeeds reports a closed peer port only if that agent is the only seed.
+// CheckSeeds must not report the peer port as closed just because one of several seeds advertises a wrong address.
 func TestCheckSeedsToleratesOneBadPeerAddress(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 1})
@@ -56,7 +56,8 @@ func TestCheckSeedsToleratesOneBadPeerAddress(t *testing.T) {
 			got, err := trust.CheckSeeds(t.Context(), f.Outside, f.AgentToken,
 				[]string{liar.GossipAddress(), f.Nodes[0].GossipAddress()}[:seeds])
 			if err != nil || !got.Accepted || (got.PeerPortErr != nil) != isClosed {
-				t.Errorf("CheckSeeds with %d seeds = %+v, %v; want PeerPortErr set: %v", seeds, got, err, isClosed)
+				t.Errorf("CheckSeeds with %d seeds = %+v, %v; want the token accepted and peer port closed = %v",
+					seeds, got, err, isClosed)
 			}
 		}
 	})
@@ -71,7 +72,7 @@ func withoutToken(t *testing.T) func(*node.Config) {
 	}
 }
 
-func TestNodeWithoutTokenServesManifestsThenJoins(t *testing.T) {
+func TestNodeServesManifestsWhileWaitingForToken(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 1})
 		i := testfarm.PutImage(t, f, 5300, "library/waiting", "latest", 1<<20)
@@ -151,7 +152,7 @@ func TestAgentsStartDuringServerOutage(t *testing.T) {
 
 // The quick start guide creates a single-node farm. When that node joins another farm, it keeps its cached layers but
 // no longer applies its old pins.
-func TestQuickStartNodeJoinsAfterOneRestart(t *testing.T) {
+func TestStandaloneNodeJoinsFarmAfterOneRestart(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{})
 		cached := testfarm.PutImage(t, f, 5320, "library/kept", "latest", 1<<20)
@@ -181,7 +182,7 @@ func TestQuickStartNodeJoinsAfterOneRestart(t *testing.T) {
 		n.Start()
 		f.Nodes = append(f.Nodes, n)
 		f.Settle()
-		// The node has set its old catalog aside. Confirm that the new farm should use an empty catalog.
+		// The node no longer uses its old catalog, so the operator must confirm that the new farm starts empty.
 		testfarm.RestoreCatalog(t, f, adminapi.Restore{Empty: true})
 		f.SettleCatalog(f.Nodes...)
 
@@ -272,7 +273,7 @@ func TestJoinWithClonedDataDirectory(t *testing.T) {
 }
 
 // Adding and removing hosts must not accumulate revocations or files in the server's trust directory (P13).
-func TestJoinAndRemoveLeaveNoTrustState(t *testing.T) {
+func TestHostChurnDoesNotGrowTrustDirectory(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 2})
 		server, gone := f.Nodes[0], f.Nodes[2]
@@ -289,7 +290,7 @@ func TestJoinAndRemoveLeaveNoTrustState(t *testing.T) {
 		files, err := os.ReadDir(filepath.Join(server.Config.DataDir, "trust"))
 		revocations := f.Nodes[1].Metric("p2pd_revocations") + server.Metric("p2pd_revocations")
 		if revocations > 0 || len(files) != 1 {
-			t.Errorf("revocations = %v, ReadDir(trust) = %v, %v; want 0 and only identity.json",
+			t.Errorf("found %v revocations and trust directory files %v (error: %v); want 0 and only identity.json",
 				revocations, files, err)
 		}
 

@@ -23,7 +23,7 @@ func (c fakeConn) RemoteAddr() net.Addr {
 	return net.TCPAddrFromAddrPort(netip.MustParseAddrPort(c.address))
 }
 
-func TestLimiterEvictsActiveSlotAfterGracePeriod(t *testing.T) {
+func TestLimiterCancelsOldestHandshakeAfterGracePeriod(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		l := NewLimiter(Limits{Running: 4, PerIP: 4})
 		c := fakeConn{address: "10.0.0.1:9"}
@@ -80,7 +80,8 @@ func TestLimiterEvictsIdleConnectionsFirst(t *testing.T) {
 	})
 }
 
-// The clients never finish their handshakes, which is the worst case for the clients queued behind them.
+// Handshakes above the concurrency limit wait in a queue. They must eventually start even if no earlier handshake ever
+// finishes.
 func TestLimiterQueuesExcessHandshakes(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const running, all = 3, 48

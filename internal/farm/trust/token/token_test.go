@@ -20,7 +20,7 @@ func TestParseRoundTrip(t *testing.T) {
 			t.Errorf("Parse(text of %v) = %v, %v; want the same token", want, got, err)
 		}
 		if want.Farm() != secret.ServerToken().Farm() {
-			t.Errorf("%v: Farm() = %s; want the same farm as the server token", want, want.Farm())
+			t.Errorf("the %v belongs to farm %s; want the same farm as the server token", want, want.Farm())
 		}
 	}
 }
