@@ -50,8 +50,8 @@ func runNode(t testing.TB) *Node {
 	}
 }
 
-// A restored catalog does not reference content that was pushed after the backup. Garbage collection pauses so that
-// the operator has time to notice before that content is deleted.
+// Restoring the catalog pauses garbage collection. Otherwise, content that was pushed after the backup could be deleted
+// before the operator notices that the restored catalog does not reference it.
 func TestRestorePausesGarbageCollection(t *testing.T) {
 	n := runNode(t)
 	if n.hosted.CollectionPaused(t.Context()) {
@@ -92,7 +92,8 @@ func TestRestorePausesGarbageCollection(t *testing.T) {
 	}
 }
 
-// An interruptedContext cancels itself when Done is called after the node's catalog ID has changed from oldID.
+// An interruptedContext simulates a client that disconnects during a restore. It cancels itself on the first call to
+// Done after the node's catalog has been replaced.
 type interruptedContext struct {
 	context.Context
 	n      *Node
@@ -107,7 +108,7 @@ func (c interruptedContext) Done() <-chan struct{} {
 	return c.Context.Done()
 }
 
-func TestRestorePausesGCWhenInterrupted(t *testing.T) {
+func TestRestorePausesGCEvenIfInterrupted(t *testing.T) {
 	n := runNode(t)
 	var backup bytes.Buffer
 	if err := n.catalog.Backup(t.Context(), &backup); err != nil {

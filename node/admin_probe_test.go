@@ -7,7 +7,7 @@ import (
 	"github.com/pullonce/pullonce/internal/farm/member"
 )
 
-func TestSampleMembersKeepsServersLimitsAgents(t *testing.T) {
+func TestProbeSelectsAllServersAndSampleOfAgents(t *testing.T) {
 	var members []member.Member
 	for i := range 1000 {
 		members = append(members, member.Member{ID: fmt.Sprint(i), Server: i%200 == 0})

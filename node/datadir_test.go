@@ -18,8 +18,9 @@ import (
 	"github.com/pullonce/pullonce/internal/support/dirguard"
 )
 
-// lateVolume returns a configuration with an empty data directory, and a function that replaces the directory with a
-// populated volume. The test fails if the catalog or the identity on that volume changes.
+// lateVolume simulates a volume that is mounted after the node has started. It returns a configuration with an empty
+// data directory, and a function that puts a populated volume in its place. The test fails if the node modifies the
+// catalog or the identity on that volume.
 func lateVolume(t *testing.T) (cfg Config, mount func()) {
 	t.Helper()
 	cfg = Default(t.TempDir())
@@ -64,7 +65,7 @@ func lateVolume(t *testing.T) (cfg Config, mount func()) {
 	}
 }
 
-// checkReplaced verifies that err reports the replaced directory and allows the service to restart.
+// checkReplaced checks that err wraps ErrReplaced but not ErrTrustSetup, which would stop the service from restarting.
 func checkReplaced(t *testing.T, call string, err error) {
 	t.Helper()
 	if !errors.Is(err, dirguard.ErrReplaced) || errors.Is(err, ErrTrustSetup) {
@@ -118,7 +119,7 @@ func TestVolumeMountedBeforeRestoreIsUnchanged(t *testing.T) {
 
 	mount()
 	if _, err := n.catalog.Restore(ctx, catalog.RestoreOptions{Empty: true}); err == nil {
-		t.Error("Restore = nil; want an error")
+		t.Error("Restore() succeeded after the data directory was replaced; want an error")
 	}
 	checkReplaced(t, "Run", <-runErr)
 }

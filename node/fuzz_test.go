@@ -89,15 +89,15 @@ func FuzzImport(f *testing.F) {
 		names, err := im.Run(t.Context(), layoutOf(`{"manifests":[`+entries+`]}`, "{}", first, second))
 		after := fmt.Sprint(n.catalog.Local().Counts())
 		if err != nil && !errors.Is(err, imageapi.ErrInvalid) {
-			t.Errorf("Run = %v; want ErrInvalid", err)
+			t.Errorf("import failed with %v; want success or ErrInvalid", err)
 		}
 		if err != nil && after != before {
-			t.Errorf("Run() failed with %v but modified the catalog; want no changes", err)
+			t.Errorf("import failed with %v but modified the catalog; want no changes", err)
 		}
 
 		for _, image := range names {
 			if parsed, err := oci.ParseImage(image.String()); err != nil || parsed != image {
-				t.Errorf("Run() returned image name %v (parse error: %v); want a valid name", image, err)
+				t.Errorf("import returned image name %v (parse error: %v); want a valid name", image, err)
 			}
 			_, err := n.hosted.ResolveManifest(t.Context(), n.hosted.StorageOf(image.Repository), image.Digest)
 			if err != nil {

@@ -113,7 +113,7 @@ func TestListenToleratesMissingIPv6(t *testing.T) {
 	}
 }
 
-func TestShortErrorSummarizesPeerFailures(t *testing.T) {
+func TestPeerConnectionErrorsAreSummarized(t *testing.T) {
 	l, err := net.Listen("tcp4", "127.0.0.1:0")
 	if err != nil {
 		t.Fatal(err)
@@ -134,7 +134,7 @@ func TestShortErrorSummarizesPeerFailures(t *testing.T) {
 		{"not a node", t.Context(), dialErr, "the port accepts connections, but no Pullonce node is responding on it"},
 	} {
 		if got := shortError(test.ctx, hostnet.OS{}, address, test.err); got.Error() != test.want {
-			t.Errorf("%s: shortError() = %q; want %q", test.name, got, test.want)
+			t.Errorf("%s: error summary = %q; want %q", test.name, got, test.want)
 		}
 	}
 
@@ -142,6 +142,6 @@ func TestShortErrorSummarizesPeerFailures(t *testing.T) {
 		t.Fatal(err)
 	}
 	if got := shortError(t.Context(), hostnet.OS{}, address, dialErr); got.Error() != "connection refused" {
-		t.Errorf(`shortError() for a closed port = %q; want "connection refused"`, got)
+		t.Errorf(`error summary for a closed port = %q; want "connection refused"`, got)
 	}
 }

@@ -20,7 +20,7 @@ func (b addressListener) Addr() net.Addr {
 	return &net.TCPAddr{IP: a.Addr().AsSlice(), Port: int(a.Port()), Zone: a.Addr().Zone()}
 }
 
-func TestRegistryNamesCoverAllListeners(t *testing.T) {
+func TestRegistryCertificateNamesCoverAllListeners(t *testing.T) {
 	own := []netip.Addr{
 		netip.MustParseAddr("127.0.0.1"), netip.MustParseAddr("10.0.0.5"), netip.MustParseAddr("fd00::5"),
 	}
@@ -48,7 +48,7 @@ func TestRegistryNamesCoverAllListeners(t *testing.T) {
 
 		got, omitted := registryNames(cfg, listeners, own)
 		if strings.Join(got, " ") != row.want || len(omitted) != 0 {
-			t.Errorf("registryNames(%v) = %v with %v omitted; want %v with nothing omitted",
+			t.Errorf("certificate names for listeners %v = %v with %v omitted; want %v with nothing omitted",
 				row.listeners, got, omitted, row.want)
 		}
 	}

@@ -33,7 +33,7 @@ func TestDigestMatchesFIPSTestVectors(t *testing.T) {
 		}
 
 		if d.Algorithm() != algorithm || d.Algorithm()+":"+d.Hex() != want || d.IsZero() {
-			t.Errorf("digest %s: Algorithm = %q, Hex = %q, IsZero = %v; want its two components and false",
+			t.Errorf("digest %s: Algorithm() = %q, Hex() = %q, IsZero() = %v; want a nonzero digest split at the colon",
 				d, d.Algorithm(), d.Hex(), d.IsZero())
 		}
 	}

@@ -88,7 +88,7 @@ func TestRepositoryRejectsUnknownUpstream(t *testing.T) {
 	}
 }
 
-func TestRepositoryHostedNameRequiresPrefix(t *testing.T) {
+func TestRepositoryRejectsHostedNameIfHostingIsOff(t *testing.T) {
 	plain := oci.Names{Default: oci.DockerHub, Upstreams: []string{oci.DockerHub}}
 	for _, c := range [][2]string{{"farm.internal/team/app", ""}, {"team/app", "farm.internal"}} {
 		if got, err := plain.Repository(c[0], c[1]); !errors.Is(err, oci.ErrNameUnknown) {
@@ -97,7 +97,7 @@ func TestRepositoryHostedNameRequiresPrefix(t *testing.T) {
 	}
 }
 
-func TestRepositoryAddsLibraryOnlyForDockerHub(t *testing.T) {
+func TestRepositoryAddsLibraryPrefixOnlyForDockerHub(t *testing.T) {
 	other := oci.Names{Default: "ghcr.io", Upstreams: []string{"ghcr.io", oci.DockerHub}}
 	for path, want := range map[string]oci.Repository{
 		"app":             {Upstream: "ghcr.io", Path: "app"},

@@ -9,9 +9,9 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// Every host keeps the result of readContent in memory for each warm image. It must not retain long strings from the
-// manifest, because a member with credentials can push thousands of indexes that refer to the same manifest.
-func TestReadContentDropsLongStrings(t *testing.T) {
+// The summary that readContent builds for a warm image must not retain long strings from its manifest. Hosts keep all
+// summaries in memory, and a user could push thousands of indexes that refer to one large manifest.
+func TestWarmImageDoesNotRetainLongManifestStrings(t *testing.T) {
 	const images, size = 64, 200 << 10
 	heap := func() int64 {
 		runtime.GC()

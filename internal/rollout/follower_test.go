@@ -71,7 +71,7 @@ func wantPin(t *testing.T, f *follower, want oci.Digest, limit time.Duration) {
 	began := time.Now()
 	got, ok := f.pinned(t.Context(), stable, began)
 	if took := time.Since(began); ok != (want != none) || ok && got != want || took > limit {
-		t.Errorf("pinned() = %s, %v after %v; want %q within %v", got, ok, took, want, limit)
+		t.Errorf("pin lookup returned digest %s (found: %v) after %v; want %q within %v", got, ok, took, want, limit)
 	}
 }
 
@@ -94,7 +94,7 @@ func TestFollowerSeesMovedPinImmediately(t *testing.T) {
 
 // A fresh read must include all earlier changes, even if the clock has not advanced. This can happen on the leader,
 // which may read its local catalog in less than one clock tick.
-func TestFollowerFreshReadWithinClockTick(t *testing.T) {
+func TestFollowerSeesChangesWithinSameClockTick(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var version atomic.Int64
 		read := func(context.Context, []byte) (catalog.Plan, error) {
@@ -106,7 +106,7 @@ func TestFollowerFreshReadWithinClockTick(t *testing.T) {
 		for range 3 {
 			want := []byte{byte(version.Add(1))}
 			if got := f.fresh(t.Context()).plan.Hash; !bytes.Equal(got, want) {
-				t.Errorf("fresh() returned plan hash %v; want %v", got, want)
+				t.Errorf("fresh read of the plan returned hash %v; want %v", got, want)
 			}
 		}
 	})
@@ -165,7 +165,7 @@ func TestFollowerToleratesClockSkew(t *testing.T) {
 }
 
 // A catalog outage delays requests for unpinned tags only when the outage begins and when the catalog recovers.
-func TestFollowerLatencyDuringOutage(t *testing.T) {
+func TestFollowerRarelyDelaysRequestsDuringOutage(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		l := &fakeLeader{}
 		f := startFollower(t, l, t.TempDir())
@@ -195,7 +195,8 @@ func TestFollowerLatencyDuringOutage(t *testing.T) {
 	})
 }
 
-// A new node waits up to FirstPlanWait for its first plan. All requests share this deadline (P7).
+// A new node delays requests for up to FirstPlanWait until it has read the farm's pins. All requests share this
+// deadline (P7).
 func TestFollowerWaitsOnceForFirstPlan(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		late := &fakeLeader{digest: v1, failAfter: time.Millisecond}

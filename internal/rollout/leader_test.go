@@ -12,8 +12,8 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// Warm-up jobs that are triggered by pushes cannot fill the plan, so an operator can still add a job.
-func TestWarmupLimitReservesOperatorCapacity(t *testing.T) {
+// The number of warm-up jobs that pushes can start is limited, so that an operator can always add a job manually.
+func TestAutomaticWarmupsLeaveRoomForManualJobs(t *testing.T) {
 	catalog := state.NewMachine()
 	add := func(i uint64, automatic bool) error {
 		image := oci.Image{
@@ -33,11 +33,11 @@ func TestWarmupLimitReservesOperatorCapacity(t *testing.T) {
 		err = add(i, true)
 	}
 	if !errors.Is(err, imageapi.ErrRefused) {
-		t.Errorf("decideWarmupJob after up to %d automatic jobs = %v; want ErrRefused", tags, err)
+		t.Errorf("adding up to %d automatic warm-up jobs returned %v; want ErrRefused", tags, err)
 	}
 
 	if err := add(tags, false); err != nil {
-		t.Errorf("decideWarmupJob for a manual job = %v; want nil", err)
+		t.Errorf("adding a manual warm-up job failed: %v", err)
 	}
 }
 
@@ -54,21 +54,22 @@ func TestFullBlocklistAllowsUnblockingManifest(t *testing.T) {
 		}
 	}
 	if !errors.Is(err, imageapi.ErrRefused) {
-		t.Fatalf("decideBlock with a full blocklist = %v; want ErrRefused", err)
+		t.Fatalf("blocking an image with a full blocklist returned %v; want ErrRefused", err)
 	}
 
 	if _, err := decideBlock(catalog.View(), imageapi.Block{Digest: digest(1)}, nil); err != nil {
-		t.Errorf("removing a manifest from an existing block: decideBlock = %v; want nil", err)
+		t.Errorf("removing a manifest from an entry of a full blocklist failed: %v", err)
 	}
 
 	larger := imageapi.Block{Digest: digest(1), Manifests: []oci.Digest{digest(0), digest(2)}}
 	if _, err := decideBlock(catalog.View(), larger, nil); !errors.Is(err, imageapi.ErrRefused) {
-		t.Errorf("adding a manifest to an existing block: decideBlock = %v; want ErrRefused", err)
+		t.Errorf("adding a manifest to an entry of a full blocklist returned %v; want ErrRefused", err)
 	}
 }
 
-// The joined selector must cover both inputs, so that a rollback reaches every engine that preloaded the image.
-func TestJoinHosts(t *testing.T) {
+// Merging two host selectors must select every host that either one selects, so that a rollback reaches every engine
+// that preloaded the image.
+func TestJoinHostsCoversBothSelectors(t *testing.T) {
 	for _, c := range [][3]string{
 		{"", "a", "a"},
 		{"b,a", "zone=x,a", "a,b,zone=x"},

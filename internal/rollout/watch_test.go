@@ -12,7 +12,7 @@ import (
 )
 
 // checkedReport clamps the values in a member's progress report and drops invalid peers.
-func TestCheckedReportSanitizesProgress(t *testing.T) {
+func TestProgressReportFromMemberIsSanitized(t *testing.T) {
 	r := outcome[*rolloutpb.WatchReply]{member: member.Member{ID: "a"}, reply: &rolloutpb.WatchReply{
 		FromUpstream: -1,
 		FromPeers:    map[string]int64{"a": 1, "b": 2, "stranger": 3},
@@ -34,12 +34,12 @@ func TestCheckedReportSanitizesProgress(t *testing.T) {
 	}
 }
 
-func TestSectionsSummarizePieceBitmap(t *testing.T) {
+func TestPieceBitmapIsSummarizedAsProgressDigits(t *testing.T) {
 	have := piece.NewBitmap(2 * imageapi.MaxSections)
 	for _, i := range []int{0, 1, 5} {
 		have.Set(i)
 	}
 	if got, want := sections(have), "904"+strings.Repeat("0", imageapi.MaxSections-3); got != want {
-		t.Errorf("sections = %s; want %s", got, want)
+		t.Errorf("progress digits for pieces 0, 1 and 5 = %s; want %s", got, want)
 	}
 }

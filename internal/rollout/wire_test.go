@@ -29,7 +29,7 @@ func marshal(t testing.TB, m proto.Message) []byte {
 	return raw
 }
 
-// receive decodes a raw reply in the same way as invoke.
+// receive decodes a raw RPC reply as a node does, including the check on the number of fields.
 func receive(raw []byte) (*rolloutpb.ListStoredReply, error) {
 	encoded := &emptypb.Empty{}
 	if err := proto.Unmarshal(raw, encoded); err != nil {
@@ -90,11 +90,12 @@ func TestDecodeChangeRejectsInvalidNames(t *testing.T) {
 }
 
 // A member cannot exhaust another node's memory by replying with a huge number of empty elements (P12).
-func TestReplyFieldLimit(t *testing.T) {
+func TestReplyWithTooManyFieldsIsRejected(t *testing.T) {
 	one := marshal(t, &rolloutpb.ListStoredReply{Images: []*rolloutpb.ListedImage{{}}})
 	r, err := receive(bytes.Repeat(one, imageapi.MaxListed))
 	if err != nil || len(r.GetImages()) != imageapi.MaxListed {
-		t.Errorf("receive(maximum-length list) = %d images, %v; want %d", len(r.GetImages()), err, imageapi.MaxListed)
+		t.Errorf("decoding a list of the maximum length returned %d images, error %v; want %d images",
+			len(r.GetImages()), err, imageapi.MaxListed)
 	}
 
 	_, err = receive(bytes.Repeat(one, maxReplyFields+1))
@@ -169,7 +170,7 @@ func TestRetentionEncodingRoundTrip(t *testing.T) {
 }
 
 // Fields in nested messages also count towards maxReplyFields (P12).
-func TestReplyFieldLimitCountsNestedFields(t *testing.T) {
+func TestReplyWithTooManyNestedFieldsIsRejected(t *testing.T) {
 	engine := &rolloutpb.Engine{Running: map[string]int64{}}
 	for i := range maxReplyFields {
 		engine.Running["a/"+strconv.Itoa(i)] = 1

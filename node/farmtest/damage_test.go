@@ -199,8 +199,8 @@ func (f *populatedFarm) awaitReplicas(t *testing.T) {
 	}
 }
 
-// retryStartWithout makes the farm delete file and try again if a node fails to start with an error that recommends
-// deleting it.
+// retryStartWithout simulates an operator who follows an error's advice. If a node fails to start and recommends
+// deleting file, the file is deleted and the node is started again.
 func (f *populatedFarm) retryStartWithout(t *testing.T, file string) {
 	open := f.Open
 	f.Open = func(ctx context.Context, cfg node.Config, log *slog.Logger) (testfarm.Daemon, error) {
@@ -239,8 +239,8 @@ const (
 	bitFlipped  damage = "flipped"
 )
 
-// apply damages file. Zeroed blocks and bit flips target one of the given values, because much of a bbolt file is
-// unused space.
+// apply damages file. It zeroes blocks or flips bits where one of the strings in values occurs, because damage at an
+// arbitrary offset of a bbolt database would often hit unused space.
 func (d damage) apply(t *testing.T, file string, values []string) {
 	t.Helper()
 	const blockBytes = 4096

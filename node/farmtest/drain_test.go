@@ -181,7 +181,7 @@ func TestDrainCopiesLastReplica(t *testing.T) {
 	})
 }
 
-func TestDrainCancelRestoresNode(t *testing.T) {
+func TestDrainCancellationReturnsNodeToService(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 3})
 		n, other := f.Nodes[1], f.Nodes[2]

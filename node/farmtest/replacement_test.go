@@ -29,7 +29,7 @@ func replaceHost(f *testfarm.Farm, old *testfarm.Node, sameAddress bool) *testfa
 
 // While all hosts are replaced in turn, no pull fails and each blob is downloaded from the upstream only once (P1, P3,
 // P13). Only the newest hosts store each blob, and half of the ring's members are offline by the end.
-func TestHostReplacementFetchesBlobsOnce(t *testing.T) {
+func TestHostReplacementCausesNoDuplicateDownloads(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 3, Agents: 4})
 		sizes := map[oci.Digest]int{}

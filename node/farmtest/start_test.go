@@ -16,8 +16,8 @@ import (
 	"github.com/pullonce/pullonce/test/testfarm"
 )
 
-// slowSeed simulates a CPU-starved seed. It returns an address that accepts connections immediately, but waits for
-// delay before forwarding them to seed's gossip port.
+// slowSeed simulates an overloaded seed, the node that new members contact to join the farm. It returns an address that
+// accepts connections immediately, but waits for delay before forwarding them to seed's gossip port.
 func slowSeed(t *testing.T, f *testfarm.Farm, seed *testfarm.Node, delay time.Duration) string {
 	host := f.AddHost()
 	l := f.Listen(host, ":5946")
@@ -59,8 +59,8 @@ func slowSeed(t *testing.T, f *testfarm.Farm, seed *testfarm.Node, delay time.Du
 	return l.Addr().String()
 }
 
-// A new agent waits for a slow seed instead of downloading blobs that the farm already has (P1).
-func TestNewAgentWaitsForSlowSeed(t *testing.T) {
+// If joining the farm is slow, a new agent waits instead of downloading blobs that the farm already has (P1).
+func TestNewAgentWaitsForSlowSeedNode(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 1})
 		server := f.Nodes[0]
@@ -73,7 +73,7 @@ func TestNewAgentWaitsForSlowSeed(t *testing.T) {
 		seed := slowSeed(t, f, server, 7*time.Second)
 		n := f.AddAgent(func(c *node.Config) { c.Gossip.Seeds = []string{seed} })
 		if err := testfarm.PullImage(t.Context(), n, "library/slow", "latest"); err != nil {
-			t.Errorf("pull on an agent whose seed is slow = %v; want nil", err)
+			t.Errorf("pull on an agent with a slow seed node failed: %v", err)
 		}
 		if again := f.Hub.Stats().BlobBytes - before; again != 0 {
 			t.Errorf("upstream sent %d additional bytes for a cached image; want 0", again)
@@ -82,7 +82,7 @@ func TestNewAgentWaitsForSlowSeed(t *testing.T) {
 }
 
 // A new agent pulls directly from the upstream if its seed never responds (P3).
-func TestNewAgentPullsDespiteUnresponsiveSeed(t *testing.T) {
+func TestNewAgentPullsDespiteUnresponsiveSeedNode(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 1})
 		testfarm.PutImage(t, f, 5401, "library/frozen", "latest", 1<<20)
@@ -90,7 +90,7 @@ func TestNewAgentPullsDespiteUnresponsiveSeed(t *testing.T) {
 		n := f.AddAgent(func(c *node.Config) { c.Gossip.Seeds = []string{seed} })
 
 		if err := testfarm.PullImage(t.Context(), n, "library/frozen", "latest"); err != nil {
-			t.Errorf("pull on an agent whose seed is frozen = %v; want nil", err)
+			t.Errorf("pull on an agent with an unresponsive seed node failed: %v", err)
 		}
 	})
 }

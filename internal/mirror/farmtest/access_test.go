@@ -16,9 +16,9 @@ import (
 	"github.com/pullonce/pullonce/test/testsize"
 )
 
-// If the farm has credentials, one anonymous HEAD verifies that a manifest is public, and the GET counts against the
-// farm's own rate limit. Without credentials, the GET alone is enough.
-func TestAccessCheckNeedsAtMostOneHead(t *testing.T) {
+// Checking that a manifest is public costs at most one extra upstream request. A farm that downloads manifests with its
+// own credentials needs one anonymous HEAD. A farm without credentials needs none, because its GET is anonymous.
+func TestAccessCheckSendsAtMostOneHeadRequest(t *testing.T) {
 	t.Parallel()
 	for name, c := range map[string]struct {
 		changes   []func(*node.Config)
@@ -40,8 +40,8 @@ func TestAccessCheckNeedsAtMostOneHead(t *testing.T) {
 	}
 }
 
-// The upstream makes a repository public, except for one manifest that the farm has cached for alice. That manifest
-// must stay private if the index is lost, even though the blob store still links it to the repository (P6, P9).
+// A cached private manifest must stay private after the nodes lose their index.db files, even though the upstream has
+// made the rest of its repository public (P6, P9).
 func TestAccessStaysDeniedAfterIndexLoss(t *testing.T) {
 	inMirrorFarm(t, func(m mirrorFarm) {
 		secret := m.Push("latest", "secret")
@@ -73,7 +73,7 @@ func TestAccessStaysDeniedAfterIndexLoss(t *testing.T) {
 }
 
 // Permission to read a blob or the tag list does not imply permission to pull a manifest (P6).
-func TestAccessToBlobOrListExcludesManifest(t *testing.T) {
+func TestAccessToBlobOrTagListDoesNotExposeManifest(t *testing.T) {
 	inMirrorFarm(t, func(m mirrorFarm) {
 		m.wantLatest(m.Push("latest", ""), "alice", m.Nodes...)
 
@@ -93,8 +93,8 @@ func TestAccessToBlobOrListExcludesManifest(t *testing.T) {
 	})
 }
 
-// A list that requires credentials must stay private, even if the nodes still consider its repository public (P6).
-func TestAccessToPrivateListNeedsCredentials(t *testing.T) {
+// A tag list that requires credentials must stay private, even if the nodes still consider its repository public (P6).
+func TestAccessToPrivateTagListNeedsCredentials(t *testing.T) {
 	inMirrorFarm(t, func(m mirrorFarm) {
 		referrers := "referrers/" + path.Base(m.publish(m.Nodes...))
 
@@ -126,7 +126,7 @@ func TestAccessCheckUnaffectedByMissingTag(t *testing.T) {
 }
 
 // An agent without egress asks a server to verify its clients' tokens (P6).
-func TestNoEgressAgentChecksTokensViaServer(t *testing.T) {
+func TestAgentWithoutEgressChecksTokensViaServer(t *testing.T) {
 	inMirrorFarm(t, func(m mirrorFarm) {
 		m.Push("latest", "")
 		m.whileStopped(m.Agent, func() { m.Agent.Config.Egress = node.EgressNo })

@@ -53,7 +53,7 @@ func TestAgentsCauseNoDuplicateDownloads(t *testing.T) {
 	})
 }
 
-func TestNoEgressAgentPullsManyImages(t *testing.T) {
+func TestAgentWithoutEgressPullsManyImages(t *testing.T) {
 	testsize.Heavy(t)
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 1})
@@ -144,7 +144,7 @@ func TestStatusWarnsIfNoServerHasEgress(t *testing.T) {
 }
 
 // An agent has no replica of the catalog. It gets pins and the list of hosted images from servers (P7).
-func TestAgentFollowsPinsAndListsImages(t *testing.T) {
+func TestAgentGetsPinsAndImageListFromServer(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 1})
 		agent := f.Nodes[1]
@@ -188,7 +188,7 @@ func TestAgentDetectsServerOutageWhileIdle(t *testing.T) {
 	})
 }
 
-func TestAgentsRelayFarmWideQueries(t *testing.T) {
+func TestQueriesReachAllHostsViaRelayingAgents(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 4, Change: func(i int, c *node.Config) {
 			c.Peers.MaxDirect = 1
@@ -213,7 +213,7 @@ func TestAgentsRelayFarmWideQueries(t *testing.T) {
 	})
 }
 
-func TestNoEgressAgentDoesNotForwardPassword(t *testing.T) {
+func TestAgentWithoutEgressDoesNotForwardPassword(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		m := startMirrorFarm(t, testfarm.Options{Servers: 1, Hub: hub.Config{Basic: true}})
 		noEgress := m.AddAgent(func(c *node.Config) { c.Egress = node.EgressNo })
@@ -231,7 +231,7 @@ func TestNoEgressAgentDoesNotForwardPassword(t *testing.T) {
 	})
 }
 
-func TestNoEgressAgentRejectsExpiredToken(t *testing.T) {
+func TestAgentWithoutEgressRejectsExpiredToken(t *testing.T) {
 	inMirrorFarm(t, func(m mirrorFarm) {
 		m.whileStopped(m.Agent, func() { m.Agent.Config.Egress = node.EgressNo })
 		m.Push("latest", "private")

@@ -107,8 +107,8 @@ func TestWarmIncludesAttestationAndSignature(t *testing.T) {
 	})
 }
 
-// The attestations of pinned and kept images survive a restart and cache eviction.
-func TestAttestationRetainedByPinAndKeep(t *testing.T) {
+// If an image is pinned or kept warm, its attestation survives a restart and cache eviction.
+func TestAttestationOfPinnedOrKeptImageIsNotEvicted(t *testing.T) {
 	t.Parallel()
 	for name, command := range map[string]imageapi.Command{"pin": imageapi.SetPin, "keep": imageapi.SetKeep} {
 		t.Run(name, func(t *testing.T) {
@@ -154,7 +154,8 @@ func TestWarmToleratesReferrersErrors(t *testing.T) {
 	}
 }
 
-// An unavailable attestation must not fail a warm or a pin. The node downloads it once it becomes available.
+// An image can be warmed and pinned while its attestation is missing upstream. The node downloads the attestation once
+// it becomes available.
 func TestAttestationDownloadIsRetried(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.RolloutFarm(t, 1, onAMD64)
@@ -201,7 +202,7 @@ func TestAttestationAloneDoesNotCountAsImage(t *testing.T) {
 }
 
 // During an outage, an uncached referrers list is served as empty. The real list replaces it once the upstream is back.
-func TestReferrersEmptyOnlyDuringOutage(t *testing.T) {
+func TestReferrersListIsEmptyOnlyDuringOutage(t *testing.T) {
 	testsize.Heavy(t)
 	forEachOutage(t, func(t *testing.T, outage hub.Fault) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 2})

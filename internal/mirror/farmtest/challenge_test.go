@@ -64,8 +64,9 @@ func wantChallenge(t *testing.T, when string, n *testfarm.Node, want bool) {
 	}
 }
 
-// Pinning a private image reports that it is private, but only nodes with mirror_auth set to bearer challenge clients.
-func TestChallengeNotEnabledByPrivatePin(t *testing.T) {
+// Pinning a private image must not make nodes ask clients to authenticate. A node sends an authentication challenge
+// only if its mirror_auth setting is "bearer".
+func TestChallengeNotEnabledByPinningPrivateImage(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := startChallengeFarm(t, func(*node.Config) {}, func(c *node.Config) { c.MirrorAuth = node.MirrorAuthBearer })
 		f.SettleCatalog(f.Nodes...)
@@ -121,8 +122,8 @@ func TestChallengeOmittedIfTokenServiceIsDown(t *testing.T) {
 	})
 }
 
-// After a challenge, Docker sends its Docker Hub token with every request. For hosted images, the node must treat such
-// requests as anonymous.
+// A request for a hosted image is treated as anonymous if it carries a Docker Hub token. Docker sends that token with
+// every request once a node has asked it to authenticate.
 func TestHostedRepoIgnoresUpstreamToken(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.RolloutFarm(t, 1)
@@ -143,9 +144,9 @@ func TestHostedRepoIgnoresUpstreamToken(t *testing.T) {
 	})
 }
 
-// After a challenge, Podman sends its Docker Hub token even for images from other registries. The node must not
-// forward the token to those registries.
-func TestChallengeTokenNotSentToOtherUpstream(t *testing.T) {
+// A node must not forward a Docker Hub token to other registries. Once a node has asked Podman to authenticate, Podman
+// sends that token with every request, regardless of the image's registry.
+func TestDockerHubTokenNotSentToOtherUpstream(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := startChallengeFarm(t)
 

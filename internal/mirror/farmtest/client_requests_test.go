@@ -14,7 +14,7 @@ import (
 	"github.com/pullonce/pullonce/test/testfarm"
 )
 
-func TestUncachedBlobHeadDownloadsNothing(t *testing.T) {
+func TestUncachedBlobNotDownloadedForHeadRequest(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 3})
 		const size = 4*mib + 3
@@ -39,7 +39,7 @@ func TestUncachedBlobHeadDownloadsNothing(t *testing.T) {
 	})
 }
 
-func TestUncachedBlobRangeDownloadsOnlyRange(t *testing.T) {
+func TestUncachedBlobDownloadLimitedToRequestedRange(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 2})
 		const size = 5*mib + 11
@@ -73,8 +73,9 @@ func TestUncachedBlobRangeDownloadsOnlyRange(t *testing.T) {
 				content := fmt.Sprintf(c.contentRange, size)
 				if r.Status != c.status ||
 					r.Header.Get("Content-Range") != content || c.want != nil && !bytes.Equal(r.Body, c.want) {
-					t.Errorf("GET %s at %s = %d, %q, %d bytes; want %d, %q, %d bytes", c.header, n.ID(), r.Status,
-						r.Header.Get("Content-Range"), r.Size, c.status, content, len(c.want))
+					t.Errorf("GET of range %s at %s = %d with Content-Range %q and %d bytes; want %d, %q and %d bytes",
+						c.header, n.ID(), r.Status, r.Header.Get("Content-Range"), r.Size,
+						c.status, content, len(c.want))
 				}
 				if got := f.Hub.Stats().Blobs[d.String()].Bytes; got != int64(len(c.want)) {
 					t.Errorf("Range %s: upstream sent %d bytes; want %d", c.header, got, len(c.want))

@@ -9,7 +9,7 @@ import (
 )
 
 // Concurrent pulls through the farm on eight hosts must behave like direct pulls from the registry (P15, P16, P17).
-func TestSystemFarmMatchesRegistryOnEightHosts(t *testing.T) {
+func TestSystemConcurrentPullsBehaveLikeDirectPulls(t *testing.T) {
 	t.Parallel()
 	scenarios := allPairs()[:testsize.Pick(8, 40)]
 	for _, text := range []string{

@@ -46,7 +46,7 @@ var regressionScenarios = []string{
 
 // Each scenario compares a pull through the farm with a direct pull, both during and after an upstream fault
 // (P6, P15, P16, P17).
-func TestFarmMatchesRegistry(t *testing.T) {
+func TestPullsBehaveLikeDirectPullsUnderFaults(t *testing.T) {
 	testsize.Heavy(t)
 	t.Parallel()
 	scenarios := allPairs()
@@ -98,8 +98,8 @@ func runScenario(t *testing.T, s scenario, hosts int) {
 	st.compare("unrelated image after the fault", unrelated, unrelatedRepo)
 }
 
-// compare checks pulls through the farm against a direct pull. It pulls on agents, which single-host faults do not
-// affect.
+// compare pulls repo both through the farm and directly from the upstream, and reports any unacceptable difference.
+// It pulls on agents, because faults that affect a single host always target a server.
 func (st *stage) compare(when string, s scenario, repo string) {
 	hosts := st.Agents()[1:]
 	results := make([]pullResult, len(hosts))
@@ -123,7 +123,7 @@ func (st *stage) compare(when string, s scenario, repo string) {
 
 	for _, farm := range results {
 		if violation := st.violatedRule(s, farm, control); violation != "" && s.knownDifference() == "" {
-			st.t.Errorf("%s: %s\nfarm pull:   %v\ndirect pull: %v", when, violation, farm, control)
+			st.t.Errorf("%s: rule violated: %s\nfarm pull:   %v\ndirect pull: %v", when, violation, farm, control)
 			return
 		}
 	}
@@ -139,14 +139,14 @@ func (st *stage) rearmTransientFault(s scenario) {
 
 const upstreamRequests = "p2pd_upstream_requests_total"
 
-// wantBoundedLoad checks that all swarms stop once their clients have disconnected, and that the number of upstream
-// requests is within the limit for the given number of hosts. before is the upstreamRequests total before the pulls.
+// wantBoundedLoad checks that all blob transfers stop after their clients disconnect, and that the nodes sent at most
+// 50 upstream requests plus 25 per host. before is the value of the upstreamRequests metric before the pulls.
 func wantBoundedLoad(t *testing.T, f *testfarm.Farm, before float64, hosts int) {
 	t.Helper()
 	hasSwarm := func(n *testfarm.Node) bool { return n.Transfer().Swarms > 0 }
 	for left := time.Now(); slices.ContainsFunc(f.Nodes, hasSwarm); time.Sleep(time.Second) {
 		if time.Since(left) > time.Minute {
-			t.Error("a swarm is still active 1m after the last client disconnected; want none")
+			t.Error("a blob transfer is still active 1m after the last client disconnected; want none")
 			break
 		}
 	}

@@ -18,7 +18,7 @@ import (
 	"github.com/pullonce/pullonce/test/testfarm"
 )
 
-func TestUpstreamRedirectsToOtherRegistry(t *testing.T) {
+func TestPullFollowsRedirectToOtherRegistry(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{})
 		front := f.Serve(func(w http.ResponseWriter, r *http.Request) {

@@ -15,8 +15,8 @@ import (
 	"github.com/pullonce/pullonce/test/testfarm"
 )
 
-// A compromised agent owns the tag on the hash ring and replies to every query with a forged manifest. Other nodes must
-// ignore it, even when the servers and the upstream are down (P12).
+// Nodes must ignore a forged manifest from a compromised agent, even if the hash ring makes that agent responsible for
+// the tag, and even if the servers and the upstream are down (P12).
 func TestAgentCannotForgeTag(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		a := testfarm.CompromiseAgent(t)
@@ -119,8 +119,8 @@ func TestAgentCannotChoosePinnedDigest(t *testing.T) {
 	})
 }
 
-// An attacker has a user's token and a public manifest that lists cached private layers. Requesting those layers from
-// every node, through both repositories, must not make them readable by anonymous clients (P6, P12).
+// A compromised agent cannot make cached private layers readable by anonymous clients (P6, P12). The attacker lists the
+// layers in a public manifest, and then uses a valid user token to request them from every node.
 func TestAgentCannotExposePrivateLayers(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 2, Hub: hub.Config{

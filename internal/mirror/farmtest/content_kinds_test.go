@@ -8,7 +8,7 @@ import (
 )
 
 // Like a registry, the farm returns 404 if a manifest is requested as a blob, or a blob as a manifest.
-func TestManifestsAndBlobsAreSeparate(t *testing.T) {
+func TestManifestsAndBlobsAreNotInterchangeable(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 3})
 		i := testfarm.PutImage(t, f, 7300, "library/kinds", "latest", 4000)

@@ -47,8 +47,9 @@ func TestBlockedCDNIsReported(t *testing.T) {
 	})
 }
 
-// While the token service redirects, cached tags remain available (P15) and the status reports the cause.
-func TestTokenRedirectIsReported(t *testing.T) {
+// If the upstream's token service responds with redirects instead of tokens, cached tags remain available (P15) and the
+// status reports the redirect.
+func TestTokenServiceRedirectIsReported(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		const want = "the token service redirected the request to registry-1.docker.io"
 

@@ -33,9 +33,9 @@ func wantForLayers(m mirrorFarm, status int, user string, layers []string, nodes
 	}
 }
 
-// Docker with the containerd image store tries the mirror for each layer, even after the manifest was denied. These
-// requests must not reach the upstream (P16).
-func TestLayerDenialNeedsNoUpstreamRequests(t *testing.T) {
+// After the upstream denies access to a manifest, nodes reject anonymous layer requests without asking it again (P16).
+// Docker's containerd image store requests every layer from the mirror, even if the manifest request failed.
+func TestCachedDenialAvoidsUpstreamLayerRequests(t *testing.T) {
 	withDeniedImage(t, func(m mirrorFarm, layers []string) {
 		before := m.Hub.Stats()
 		wantForLayers(m, http.StatusUnauthorized, "", layers, m.Nodes...)
@@ -50,7 +50,7 @@ func TestLayerDenialNeedsNoUpstreamRequests(t *testing.T) {
 
 // Layers must become public as soon as their manifest does, because Podman does not fall back to the upstream after a
 // mirror has served the manifest (P16).
-func TestLayerDenialClearedByPublicManifest(t *testing.T) {
+func TestCachedDenialClearedWhenImageBecomesPublic(t *testing.T) {
 	withDeniedImage(t, func(m mirrorFarm, layers []string) {
 		wantForLayers(m, http.StatusUnauthorized, "", layers, m.Nodes...)
 		m.Hub.SetPublic(testfarm.SecretRepo)
@@ -66,7 +66,7 @@ func TestLayerDenialClearedByPublicManifest(t *testing.T) {
 	})
 }
 
-func TestLayerDenialExpiresAfterOneMinute(t *testing.T) {
+func TestCachedDenialExpiresAfterOneMinute(t *testing.T) {
 	withDeniedImage(t, func(m mirrorFarm, layers []string) {
 		m.Hub.SetPublic(testfarm.SecretRepo)
 		time.Sleep(50 * time.Second)
@@ -76,8 +76,9 @@ func TestLayerDenialExpiresAfterOneMinute(t *testing.T) {
 	})
 }
 
-// After a cached denial expires, a single denied layer request renews it for all layers in the repository.
-func TestLayerDenialRenewedByOneRequest(t *testing.T) {
+// Nodes remember for one minute that the upstream denied access to a repository. After that, a single rejected layer
+// request renews the cached denial for all of the repository's layers.
+func TestCachedDenialRenewedByOneLayerRequest(t *testing.T) {
 	withDeniedImage(t, func(m mirrorFarm, layers []string) {
 		time.Sleep(61 * time.Second)
 		wantForLayers(m, http.StatusUnauthorized, "", layers[:1], m.Agent)

@@ -47,7 +47,7 @@ func pullLayers(t *testing.T, n *testfarm.Node, layers []images.Blob) (longest t
 }
 
 // The first pull from a high-latency upstream takes few round trips and downloads each blob once (P1, P17).
-func TestDistantUpstreamNeedsFewRoundTrips(t *testing.T) {
+func TestPullFromDistantUpstreamNeedsFewRoundTrips(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		const large, small, maxRoundTrips = 300 * kB, 5 * kB, 28
 		f := startDistantFarm(t, testfarm.Options{Servers: 3, Agents: 5})
@@ -76,9 +76,9 @@ func TestDistantUpstreamNeedsFewRoundTrips(t *testing.T) {
 	})
 }
 
-// If an agent owns a blob, one HEAD request runs in parallel with the download to verify that the repository contains
-// the blob. If a server owns the blob, no such request is needed (P17).
-func TestLinkCheckOnlyForAgentOwnedBlobs(t *testing.T) {
+// Agents are not trusted, so while an agent downloads a blob, the farm sends one HEAD request to verify that the
+// repository contains it. A download by a server needs no such request (P17).
+func TestBlobVerifiedWithHeadOnlyIfAgentDownloadsIt(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 1})
 		server := f.Nodes[0]
@@ -104,7 +104,7 @@ func TestLinkCheckOnlyForAgentOwnedBlobs(t *testing.T) {
 }
 
 // A public manifest that lists a private layer must not expose it, even if an agent owns the layer (P6).
-func TestLinkCheckProtectsAgentOwnedLayer(t *testing.T) {
+func TestPrivateLayerOnAgentNotExposedByPublicManifest(t *testing.T) {
 	inMirrorFarm(t, func(m mirrorFarm) {
 		secret := testfarm.PutData(m.T, m.Farm, testfarm.SecretRepo, testfarm.BytesOwnedBy(m.Farm, m.Agent, 1, kB))
 		m.Want(http.StatusOK, "alice", "blobs/"+secret.String(), m.Agent)
@@ -130,7 +130,7 @@ func TestLinkCheckProtectsAgentOwnedLayer(t *testing.T) {
 	})
 }
 
-func TestPrefetchTriggersForSmallLayers(t *testing.T) {
+func TestPrefetchOfSmallLayersDependsOnClientRequests(t *testing.T) {
 	t.Parallel()
 	for name, c := range map[string]struct {
 		prefetch, hasConfig bool
@@ -169,7 +169,8 @@ func TestPrefetchTriggersForSmallLayers(t *testing.T) {
 				wait()
 				time.Sleep(time.Second)
 				if late := startedLayers(f, rest); early != c.early || late != c.late {
-					t.Errorf("prefetched layers = %d, then %d; want %d, then %d", early, late, c.early, c.late)
+					t.Errorf("prefetched %d layers during the first layer's download and %d in total; want %d and %d",
+						early, late, c.early, c.late)
 				}
 			})
 		})

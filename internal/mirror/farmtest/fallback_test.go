@@ -16,7 +16,7 @@ import (
 )
 
 // A 403 from the upstream's blob storage is passed on to all clients without causing a flood of retries (P17).
-func TestStorageDenialCausesNoRetryStorm(t *testing.T) {
+func TestForbiddenBlobCausesNoRetryStorm(t *testing.T) {
 	testsize.Heavy(t)
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 15})
@@ -37,7 +37,7 @@ func TestStorageDenialCausesNoRetryStorm(t *testing.T) {
 }
 
 // After a 429 without Retry-After, a node retries the tag lookup instead of serving a stale digest (P16).
-func TestRateLimitRetriedBeforeServingStaleTag(t *testing.T) {
+func TestRateLimitedTagLookupIsRetried(t *testing.T) {
 	inMirrorFarm(t, func(m mirrorFarm) {
 		m.publish(m.Agent)
 		for _, n := range m.Nodes {
@@ -96,7 +96,7 @@ func TestQuotaExhaustionIsNotRetried(t *testing.T) {
 }
 
 // If both the server's tag lookup and the agent's direct request fail, the agent serves the last known digest (P15).
-func TestStaleTagServedIfFallbackFails(t *testing.T) {
+func TestStaleTagServedIfServerAndAgentLookupsFail(t *testing.T) {
 	t.Parallel()
 	for name, fault := range map[string]hub.Fault{
 		"firewalled":     {Do: hub.Hang},
@@ -127,7 +127,7 @@ func TestStaleTagServedIfFallbackFails(t *testing.T) {
 }
 
 // While the upstream returns 503, requests for uncached tags fail within two seconds (P15).
-func TestOutageFailsUncachedTagsQuickly(t *testing.T) {
+func TestUncachedTagFailsQuicklyDuringOutage(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		m := startMirrorFarm(t, testfarm.Options{Servers: 3, Agents: 1})
 		m.Hub.MustFault(hub.Fault{Do: hub.Status, Status: 503})
@@ -140,8 +140,8 @@ func TestOutageFailsUncachedTagsQuickly(t *testing.T) {
 	})
 }
 
-// If one server has exhausted its pull quota, its successor downloads the manifests instead (P16).
-func TestQuotaExhaustionFailsOverToSuccessor(t *testing.T) {
+// If one server has exhausted its pull quota, the next server on the hash ring downloads the manifests instead (P16).
+func TestQuotaExhaustionFailsOverToNextServer(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		m := startMirrorFarm(t, testfarm.Options{Servers: 3, Agents: 1})
 		m.publish()
@@ -182,7 +182,7 @@ func TestPartitionedServersDoNotCauseStaleTags(t *testing.T) {
 }
 
 // Once the farm's password has expired, clients need their own credentials to resolve a shared repository's tags (P16).
-func TestExpiredFarmPasswordStopsSharingTags(t *testing.T) {
+func TestSharedRepoNeedsLoginAfterFarmPasswordExpires(t *testing.T) {
 	withSharedRepo(t, func(m mirrorFarm, first string) {
 		m.Hub.SetPassword(testfarm.FarmUser, "another")
 		m.Hub.RevokeTokens()
@@ -196,7 +196,7 @@ func TestExpiredFarmPasswordStopsSharingTags(t *testing.T) {
 }
 
 // A private tag that was rolled back must not revert to the bad digest during an outage (P16).
-func TestOutagePreservesPrivateTagRollback(t *testing.T) {
+func TestRollbackOfPrivateTagSurvivesOutage(t *testing.T) {
 	inMirrorFarm(t, func(m mirrorFarm) {
 		good := m.Push("latest", "good")
 		m.wantLatest(good, "alice", m.Agent)
@@ -213,7 +213,8 @@ func TestOutagePreservesPrivateTagRollback(t *testing.T) {
 	})
 }
 
-// Unlike public content, shared content does not stay readable by digest after the upstream denies access to it (P6).
+// A private repository that the farm shares with all clients becomes unreadable, even by digest, once the upstream
+// denies the farm access to it (P6).
 func TestSharedRepoRespectsUpstreamDenial(t *testing.T) {
 	testsize.Heavy(t)
 	inMirrorFarm(t, func(m mirrorFarm) {

@@ -20,7 +20,7 @@ import (
 var forbidden = hub.Fault{Kind: hub.Manifest, Do: hub.Status, Status: http.StatusPreconditionFailed}
 
 // An image that an upstream policy has rejected must not become available during an outage, by tag or by digest (P16).
-func TestPolicyStillAppliesDuringOutage(t *testing.T) {
+func TestUpstreamPolicyStillAppliesDuringOutage(t *testing.T) {
 	testsize.Heavy(t)
 	t.Parallel()
 	for name, c := range map[string]struct{ user, rejectedRef string }{
@@ -59,7 +59,7 @@ func TestPolicyStillAppliesDuringOutage(t *testing.T) {
 }
 
 // A cached platform manifest is rechecked against the upstream's policy, even if its index is still allowed (P16).
-func TestPolicyAppliesToPlatformManifest(t *testing.T) {
+func TestUpstreamPolicyAppliesToPlatformManifest(t *testing.T) {
 	testsize.Heavy(t)
 	inMirrorFarm(t, func(m mirrorFarm) {
 		platform := m.publish()
@@ -79,7 +79,7 @@ func TestPolicyAppliesToPlatformManifest(t *testing.T) {
 }
 
 // If the upstream returns 403 to only one server, a cached tag stays available, even during a later outage (P15).
-func TestBannedHostDoesNotInvalidateTag(t *testing.T) {
+func TestCachedTagServedIfUpstreamBansOneHost(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		s := parseScenario("403,everywhere,host,cached,containerd,other,anonymous-farm,same,lasting")
 		st := newStage(t, s, 1)
@@ -98,7 +98,7 @@ func TestBannedHostDoesNotInvalidateTag(t *testing.T) {
 }
 
 // An upstream that takes 12 seconds to respond must not be marked as unreachable (P16).
-func TestUpstreamStaysReachableIfSlow(t *testing.T) {
+func TestUpstreamNotMarkedDownIfSlow(t *testing.T) {
 	inMirrorFarm(t, func(m mirrorFarm) {
 		const pulls = 10
 		for i := range pulls {
@@ -143,7 +143,7 @@ func TestUpstreamRecoveryDetectedWithoutPull(t *testing.T) {
 }
 
 // A 403 must not mark the upstream as unreachable, even if the /v2/ probe that follows it fails (P16).
-func TestUpstreamStaysReachableAfter403(t *testing.T) {
+func TestUpstreamNotMarkedDownAfter403(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 1, Hub: hub.Config{AuthOff: true}})
 		f.Hub.MustFault(hub.Fault{Kind: hub.Ping, Do: hub.Reset})

@@ -53,9 +53,9 @@ func wantOneCopyOnFullDisks(t *testing.T, f *testfarm.Farm) {
 	}
 }
 
-// The kubelet deletes unused images only when the disk is 85% full, so the Helm chart's cache.floor must leave room
-// for caching at that level (P1).
-func TestCacheFloorInChartWorksOnFullDisks(t *testing.T) {
+// With the Helm chart's cache.floor setting, nodes still cache layers when their disks are 85% full (P1). Such disks
+// are common, because the kubelet does not delete unused images below that level.
+func TestCacheFloorInHelmChartAllowsCachingOnFullDisk(t *testing.T) {
 	raw, err := os.ReadFile("../../../packaging/helm/pullonce/values.yaml")
 	testfarm.NoError(t, err)
 

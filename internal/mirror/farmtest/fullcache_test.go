@@ -114,7 +114,7 @@ func wantIdleTrafficNear(t *testing.T, f *testfarm.Farm, baseline int64) {
 }
 
 // Full caches make room for a new image, even if they must evict the farm's last copies of old images.
-func TestFullCacheEvictsLastCopiesForNewImage(t *testing.T) {
+func TestFullCacheMakesRoomForNewImage(t *testing.T) {
 	testsize.Heavy(t)
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 3, Change: withCacheSize(4000 * kB)})
@@ -186,7 +186,7 @@ func TestFullCacheDownloadsImageOnce(t *testing.T) {
 }
 
 // An engine that already has an image only checks its tag. That request must protect the blobs from eviction (P15).
-func TestFullCacheKeepsBlobsOfPolledTag(t *testing.T) {
+func TestFullCacheKeepsImageWhoseTagIsPolled(t *testing.T) {
 	t.Parallel()
 	for _, tag := range []string{"latest", "index"} {
 		t.Run(tag, func(t *testing.T) {

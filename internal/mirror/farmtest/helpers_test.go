@@ -31,8 +31,8 @@ func startMirrorFarm(t *testing.T, o testfarm.Options, changes ...func(*node.Con
 	return mirrorFarm{testfarm.StartMirrorFarm(t, o, changes...)}
 }
 
-// publish makes the repository public, pushes the tag "latest" and pulls it through the given nodes. It returns
-// "manifests/<digest>".
+// publish makes SecretRepo public, pushes the tag "latest" and pulls it through the given nodes. It returns the
+// manifest's path, "manifests/<digest>".
 func (m mirrorFarm) publish(nodes ...*testfarm.Node) string {
 	m.T.Helper()
 	m.Hub.SetPublic(testfarm.SecretRepo)
@@ -58,8 +58,8 @@ func (m mirrorFarm) deny(object string) {
 	m.Hub.MustFault(hub.Fault{Ref: path.Base(object), Do: hub.Status, Status: http.StatusUnauthorized})
 }
 
-// rateLimitOnce makes the upstream return 429 for the next request for object. This affects a node's anonymous
-// attempt, which is sent first.
+// rateLimitOnce makes the upstream return 429 for the next request for object. Nodes try anonymous access first, so
+// their retry with credentials is not affected.
 func (m mirrorFarm) rateLimitOnce(object string) {
 	m.Hub.MustFault(hub.Fault{
 		Ref:    path.Base(object),
@@ -105,7 +105,8 @@ func (m mirrorFarm) ownerOfLatest() *testfarm.Node {
 	return m.OwnerOfRepository(oci.Repository{Upstream: oci.DockerHub, Path: testfarm.SecretRepo})
 }
 
-// query sends a server a tracker request for object, using the token and other options in q.
+// query asks a server about object (a tag, manifest, blob or tag list), as a peer would. q supplies the token and any
+// other request options.
 func (m mirrorFarm) query(
 	server *attacker.Target, object string, q *trackerpb.DocumentRequest,
 ) *trackerpb.DocumentReply {

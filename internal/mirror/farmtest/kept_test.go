@@ -28,8 +28,8 @@ func (m mirrorFarm) moveKeptTag() string {
 	return manifest
 }
 
-// During an outage, a tag with a keep rule resolves to the digest that the rule last fetched (P15).
-func TestKeptTagResolvesDuringOutage(t *testing.T) {
+// During an outage, a tag that the farm keeps warm resolves to the digest that was preloaded last (P15).
+func TestKeepWarmTagResolvesDuringOutage(t *testing.T) {
 	inMirrorFarm(t, func(m mirrorFarm) {
 		m.keepLatest()
 		kept := m.moveKeptTag()
@@ -45,8 +45,9 @@ func TestKeptTagResolvesDuringOutage(t *testing.T) {
 	})
 }
 
-// During an outage, a more recent tag lookup takes precedence over the digest in the tag's keep rule (P16).
-func TestKeptTagPrefersNewerDigest(t *testing.T) {
+// During an outage, a tag that the farm keeps warm resolves to the newest digest that a client has pulled, even if that
+// digest has not been preloaded yet (P16).
+func TestKeepWarmTagUsesNewestDigestDuringOutage(t *testing.T) {
 	inMirrorFarm(t, func(m mirrorFarm) {
 		m.keepLatest()
 		m.moveKeptTag()
@@ -59,8 +60,8 @@ func TestKeptTagPrefersNewerDigest(t *testing.T) {
 	})
 }
 
-// Once the upstream has denied access to a tag, a keep rule must not make it readable during an outage (P16).
-func TestKeptTagStaysDeniedDuringOutage(t *testing.T) {
+// A tag to which the upstream has denied access stays unreadable during an outage, even if it is kept warm (P16).
+func TestKeepWarmTagStaysDeniedDuringOutage(t *testing.T) {
 	inMirrorFarm(t, func(m mirrorFarm) {
 		m.keepLatest()
 		m.moveKeptTag()
@@ -80,8 +81,9 @@ func TestKeptTagStaysDeniedDuringOutage(t *testing.T) {
 	})
 }
 
-// If a kept tag has moved to a private manifest, anonymous clients get the last public manifest during an outage (P6).
-func TestKeptTagHidesPrivateDigestDuringOutage(t *testing.T) {
+// If a tag that the farm keeps warm has moved to a private manifest, anonymous clients get the last public manifest
+// during an outage (P6).
+func TestKeepWarmTagHidesPrivateDigestDuringOutage(t *testing.T) {
 	inMirrorFarm(t, func(m mirrorFarm) {
 		public := m.keepLatest()
 		m.restrict(testfarm.FarmUser)

@@ -93,13 +93,13 @@ func TestLargeLayerSurvivesTokenExpiry(t *testing.T) {
 				f.Hub.SetRate(rate)
 				took := testfarm.StartPulls(t, layer.pull(t, creds...), hosts...)()
 				testfarm.WantWithin(t, "the pull", took, testfarm.TimeFor(size, rate)*103/100)
-				layer.wantSent(t, f, size*101/100) // allow for the successor's speculative download
+				layer.wantSent(t, f, size*101/100) // a second node may briefly download the slow layer too
 			})
 		})
 	}
 }
 
-// If a private layer's owner fails during the download, its successor downloads only the remainder (P1).
+// If the node that is downloading a private layer fails, another node downloads only the remainder (P1).
 func TestLargeLayerResumesAfterOwnerFailure(t *testing.T) {
 	testsize.Heavy(t)
 	testfarm.Test(t, func(t *testing.T) {
@@ -150,7 +150,7 @@ func TestLargeLayerDownloadsInParallel(t *testing.T) {
 				peer := f.Others(f.Owner(layer.digest))[0]
 				took := testfarm.StartPulls(t, layer.pull(t, testfarm.BearerOf(t, f, c.user, c.repo)...), peer)()
 				testfarm.WantWithin(t, "the pull", took, testfarm.TimeFor(size, ratePerConnection)/2)
-				layer.wantSent(t, f, size+2*mib) // allow for the successor's speculative download
+				layer.wantSent(t, f, size+2*mib) // a second node may briefly download the slow layer too
 			})
 		})
 	}
@@ -158,7 +158,7 @@ func TestLargeLayerDownloadsInParallel(t *testing.T) {
 
 // Some registries serve a range by reading the blob from its start. A pull from such a registry must take at most
 // twice as long as a sequential download.
-func TestLargeLayerToleratesSlowSeeks(t *testing.T) {
+func TestLargeLayerToleratesSlowRangeRequests(t *testing.T) {
 	testsize.Heavy(t)
 	testfarm.Test(t, func(t *testing.T) {
 		const size, rate = 160 * mib, 8_000_000

@@ -10,8 +10,9 @@ import (
 	"github.com/pullonce/pullonce/test/testfarm"
 )
 
-// A brief rate limit must not fail a layer (P16), and the retries are limited and respect Retry-After (P17).
-func TestLinkCheckRetriesAfterRateLimit(t *testing.T) {
+// A node retries a rate-limited HEAD request for a layer, so that a brief limit does not fail the pull (P16). It
+// retries at most three times and respects Retry-After (P17).
+func TestLayerLookupRetriedAfterRateLimit(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		m := startMirrorFarm(t, testfarm.Options{Servers: 1})
 		m.Push("latest", "first")
@@ -54,8 +55,9 @@ func TestLinkCheckRetriesAfterRateLimit(t *testing.T) {
 	})
 }
 
-// A client's credentials must not start a second series of retries for a layer of a public image (P17).
-func TestLinkCheckRetriesOnceForPublicLayer(t *testing.T) {
+// If HEAD requests for a public layer stay rate limited, the node gives up after its anonymous retries. It must not
+// repeat them with the client's credentials (P17).
+func TestLayerLookupNotRetriedWithCredentialsIfPublic(t *testing.T) {
 	inMirrorFarm(t, func(m mirrorFarm) {
 		t := m.T
 		r := putRelease(t, m.Farm, testfarm.AppRepo, testfarm.BytesOwnedBy(m.Farm, m.Agent, 1, kB))
@@ -70,7 +72,7 @@ func TestLinkCheckRetriesOnceForPublicLayer(t *testing.T) {
 
 		got := m.Agent.Request(t.Context(), http.MethodGet, r.repo+"/blobs/"+r.blobs[1].Digest.String(), token...)
 		if got.Status != http.StatusTooManyRequests || got.Took >= 2*time.Second {
-			t.Errorf("GET = %d after %v; want 429 in less than 2s", got.Status, got.Took)
+			t.Errorf("GET of a rate-limited layer = %d after %v; want 429 in less than 2s", got.Status, got.Took)
 		}
 	})
 }

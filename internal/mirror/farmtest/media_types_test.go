@@ -29,7 +29,7 @@ func TestMediaTypeIsPerRepository(t *testing.T) {
 }
 
 // A hosted repository and an upstream repository can serve the same manifest bytes with different media types.
-func TestMediaTypeIndependentOfHostedCopy(t *testing.T) {
+func TestMediaTypeMayDifferInHostedAndUpstreamRepos(t *testing.T) {
 	inMirrorFarm(t, func(m mirrorFarm) {
 		for _, pulledBefore := range []bool{true, false} {
 			repo := fmt.Sprint("library/", pulledBefore)
@@ -50,7 +50,7 @@ func TestMediaTypeIndependentOfHostedCopy(t *testing.T) {
 }
 
 // A manifest must be served with the upstream's media type, even if its bytes were first cached as a blob.
-func TestMediaTypeOfManifestCachedAsBlob(t *testing.T) {
+func TestMediaTypePreservedIfManifestCachedAsBlob(t *testing.T) {
 	inMirrorFarm(t, func(m mirrorFarm) {
 		doc := m.pushUntyped(testfarm.OpenRepo, "")
 		_, err := m.Hub.PutBlob("library/hostile", doc.Raw)

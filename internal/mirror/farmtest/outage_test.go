@@ -230,7 +230,7 @@ func TestOutageInferredFrom401OnlyForDockerHub(t *testing.T) {
 
 // After a repository is deleted upstream, its images stay available by digest or pinned tag until an operator removes
 // them (P6, P15).
-func TestDeletedRepoServedByDigestAndPin(t *testing.T) {
+func TestDeletedRepoStaysAvailableByDigestOrPinnedTag(t *testing.T) {
 	testsize.Heavy(t)
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 2, Change: onAMD64})
@@ -336,8 +336,9 @@ func TestExpiredFarmPasswordAllowsPublicPulls(t *testing.T) {
 	}, testfarm.MirrorCredentials, func(c *node.Config) { share(t, c, "team/shared") })
 }
 
-// An engine can pull a warmed private image during an outage, because the p2pengine grant replaces credentials (P15).
-func TestOutageAllowsPrivatePullWithGrant(t *testing.T) {
+// A container engine can pull a warmed private image during an outage (P15). It authenticates with a grant, which is a
+// token that the node issues to p2pengine and can verify without the upstream.
+func TestEngineCanPullWarmedPrivateImageDuringOutage(t *testing.T) {
 	inMirrorFarm(t, func(m mirrorFarm) {
 		i := testfarm.PutImage(m.T, m.Farm, 4650, testfarm.SecretRepo, "1", mib)
 		engine := testfarm.AttachP2pengine(m.T, m.Farm, m.Agent)
@@ -365,7 +366,7 @@ func TestOutageAllowsPrivatePullWithGrant(t *testing.T) {
 }
 
 // A deployment that starts immediately after a push must get the new image (P16).
-func TestTagIsCurrentAfterPush(t *testing.T) {
+func TestTagResolvesToNewImageRightAfterPush(t *testing.T) {
 	inMirrorFarm(t, func(m mirrorFarm) {
 		wantImage(m.T, m.Agent, testfarm.Web, testfarm.PutImage(m.T, m.Farm, 4660, testfarm.Web, "1", 3000))
 		time.Sleep(20 * time.Second)
@@ -383,8 +384,8 @@ func TestTagIsCurrentAfterPush(t *testing.T) {
 	})
 }
 
-// Nodes request library/hello-world to distinguish a Docker Hub outage from a denial. If that probe returns 502, they
-// must keep their previous conclusion (P15, P16).
+// An inconclusive probe must not change whether nodes consider Docker Hub to be down (P15, P16). After a 401, nodes
+// request library/hello-world to tell an outage from a real denial. Here, that request returns 502.
 func TestOutageStateIgnoresInconclusiveProbe(t *testing.T) {
 	t.Parallel()
 	for name, isOutage := range map[string]bool{"during outage": true, "no outage": false} {

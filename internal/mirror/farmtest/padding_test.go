@@ -10,8 +10,9 @@ import (
 	"github.com/pullonce/pullonce/test/testfarm"
 )
 
-// A public manifest lists private digests. The time until the 404 must not reveal where they are cached (P6).
-func TestRejectionTimeHidesCachedLayers(t *testing.T) {
+// A client that lists a private layer in a public manifest gets a 404 for that layer. The response time must not reveal
+// whether or where the layer is cached (P6).
+func TestRejectionTimeDoesNotRevealCachedLayers(t *testing.T) {
 	inMirrorFarm(t, func(m mirrorFarm) {
 		t := m.T
 		r := putRelease(t, m.Farm, testfarm.AppRepo, []byte("public"))

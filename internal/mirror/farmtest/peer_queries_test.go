@@ -96,8 +96,8 @@ func TestPeerQueriesShareManifestDownload(t *testing.T) {
 	})
 }
 
-// An upstream that hides repositories returns 404 for both an invalid token and a missing tag. An agent must not be
-// able to exploit this to erase a tag's last known digest, which is needed for pins and during outages (P12).
+// An agent must not be able to erase a server's cached tag by querying it with an invalid token (P12). Some upstreams
+// respond to such a token with 404, which looks as if the tag had been deleted.
 func TestPeerQueryCannotEraseCachedTag(t *testing.T) {
 	withAttackedServer(t, hub.Config{Hide: true}, func(m mirrorFarm, server *attacker.Target) {
 		served := m.Push("latest", "served")

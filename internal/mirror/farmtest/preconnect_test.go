@@ -23,7 +23,8 @@ func startIdleFarm(t *testing.T) *testfarm.Farm {
 	return f
 }
 
-// A blob's owner connects to the token service, the registry and the CDN in parallel (P16).
+// To save round trips, a node that downloads a blob connects to the token service, the registry and the CDN in
+// parallel (P16).
 func TestPreconnectShortensPullOnIdleFarm(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		const maxRoundTrips = 10 // five for the tag and its manifest, and five for the layer
@@ -43,7 +44,7 @@ func TestPreconnectShortensPullOnIdleFarm(t *testing.T) {
 }
 
 // Preconnecting must not cause duplicate downloads when upstream responses take three seconds (P1).
-func TestPreconnectDownloadsOnceIfSlow(t *testing.T) {
+func TestPreconnectCausesNoDuplicateDownloads(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := startIdleFarm(t)
 		agent := f.Agents()[0]

@@ -12,8 +12,8 @@ import (
 	"github.com/pullonce/pullonce/test/testfarm"
 )
 
-// A private pull stops after its first layer. An upstream that returns 200 for every blob must not expose the layers
-// that were only prefetched (P6).
+// Private layers that were prefetched but never requested must stay private, even if a client asks for them through
+// another upstream that returns 200 for every blob (P6).
 func TestPrefetchKeepsLayersPrivate(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.New(t, hub.Config{

@@ -119,7 +119,7 @@ func TestClientPasswordNotSentToPeers(t *testing.T) {
 						header := append([]string{"Authorization", "Basic YWxpY2U6YS1wYXNz"}, c.header...)
 						r := n.Request(t.Context(), c.method, c.path, header...)
 						if r.Status != c.want || r.Err != nil {
-							t.Errorf("%s %s as alice = %d %.200s %v; want %d",
+							t.Errorf("%s %s as alice returned status %d, body %.200s, error %v; want status %d",
 								c.method, c.path, r.Status, r.Body, r.Err, c.want)
 						}
 					}
@@ -181,8 +181,9 @@ func TestClientPasswordForFarmNotSentUpstream(t *testing.T) {
 	})
 }
 
-// An outage extends a token's cached permission, but a rate limit does not.
-func TestRateLimitDoesNotExtendTokenPermission(t *testing.T) {
+// Nodes keep accepting a previously verified token past auth_ttl if the upstream is down, but not if the upstream is
+// only rate limiting requests.
+func TestRateLimitDoesNotExtendCachedPermission(t *testing.T) {
 	testsize.Heavy(t)
 	t.Parallel()
 	for name, c := range map[string]struct {

@@ -317,7 +317,7 @@ func TestOutageExtendsCachedPermission(t *testing.T) {
 		time.Sleep(2 * testfarm.PermissionTTL) // let the cached permission become stale
 		got := testfarm.StatusOf(t, n, http.MethodGet, blob, alice...)
 		if got != http.StatusOK && time.Since(start) < stale {
-			t.Errorf("GET as alice with the upstream down = %d; want 200 for %v", got, stale)
+			t.Errorf("GET as alice with the upstream down = %d; want 200 during the %v grace period", got, stale)
 		}
 
 		for who, credential := range map[string][]string{"anonymous": nil, "bob": bob} {
@@ -339,7 +339,8 @@ func TestOutageExtendsCachedPermission(t *testing.T) {
 	})
 }
 
-// Mounting an upstream blob into a hosted repository would expose private content to all of that repository's readers.
+// A client cannot mount a cached private blob into a hosted repository, because that would expose the blob to all of
+// the repository's readers.
 func TestPrivateBlobCannotBeMounted(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.PrivateFarm(t, 2, true, nil)
@@ -381,7 +382,7 @@ func setAuthTTLs(c *node.Config, ttl, stale time.Duration) {
 
 // Rejecting a request must take equally long for a cached private blob and for a nonexistent blob, so that clients
 // cannot tell them apart (P6).
-func TestRejectionTimeHidesBlobExistence(t *testing.T) {
+func TestRejectionTimeDoesNotRevealBlobExistence(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.PrivateFarm(t, 2, true, nil)
 		hidden := testfarm.PutImage(t, f, 4900, testfarm.SecretRepo, "latest", 1<<20)

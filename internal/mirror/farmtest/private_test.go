@@ -54,11 +54,11 @@ func wantUnauthorized(t *testing.T, who string, c imageRequest, r testfarm.Reply
 	challenge := r.Header.Get("WWW-Authenticate")
 	if r.Status != http.StatusUnauthorized || !strings.HasPrefix(challenge, "Bearer realm=") ||
 		!strings.Contains(challenge, "repository:"+testfarm.SecretRepo+":pull") {
-		t.Errorf("%s %s %s (%s) = %d %.100s, challenge %q; want 401 with the upstream's Bearer challenge",
+		t.Errorf("%s %s by client %s (%s) = %d %.100s with challenge %q; want 401 with the upstream's Bearer challenge",
 			c.method, c.path, who, c.name, r.Status, r.Body, challenge)
 	}
 	if strings.Contains(strings.ToLower(challenge), "basic") {
-		t.Errorf("%s %s %s: challenge = %q; want no Basic challenge", c.method, c.path, who, challenge)
+		t.Errorf("%s %s by client %s returned challenge %q; want no Basic challenge", c.method, c.path, who, challenge)
 	}
 }
 
@@ -87,7 +87,7 @@ func checkPrivateAccess(t *testing.T, f *testfarm.Farm, n *testfarm.Node, i *ima
 			} {
 				r := n.Request(t.Context(), c.method, c.path, append(credential, c.header...)...)
 				if r.Status != c.want || r.Err != nil {
-					t.Errorf("%s %s as %s (%s) = %d %.200s %v; want %d",
+					t.Errorf("%s %s as %s (%s) returned status %d, body %.200s, error %v; want status %d",
 						c.method, c.path, who, c.name, r.Status, r.Body, r.Err, c.want)
 				}
 			}
@@ -135,7 +135,7 @@ func TestPublicRepoAllowsAnyClient(t *testing.T) {
 					for _, c := range imageRequests(path, testfarm.OpenRepo, i) {
 						r := n.Request(t.Context(), c.method, c.path, append(credential, c.header...)...)
 						if r.Status != c.want {
-							t.Errorf("%s %s as %s, %s = %d %.200s; want %d",
+							t.Errorf("%s %s by client %s %s returned status %d, body %.200s; want status %d",
 								c.method, c.path, who, form, r.Status, r.Body, c.want)
 						}
 					}
@@ -195,8 +195,8 @@ func TestSharedRepoFallsBackToClientCredentials(t *testing.T) {
 	})
 }
 
-// A layer's owner has cached it from a public repository. The owner must confirm that the private repository also
-// contains the layer, without downloading it again.
+// A layer that was cached from a public repository is not downloaded again when a client pulls it from a private
+// repository that also contains it.
 func TestPrivateImageReusesPublicLayer(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.PrivateFarm(t, 2, false, nil)
@@ -224,7 +224,7 @@ func TestPrivateImageReusesPublicLayer(t *testing.T) {
 	})
 }
 
-func TestPrivateBlobRangeUsesClientToken(t *testing.T) {
+func TestRangeRequestForPrivateBlobUsesClientToken(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.PrivateFarm(t, 2, false, nil)
 		layer := testfarm.PutImage(t, f, 4901, testfarm.SecretRepo, "latest", 8<<20).Layers[0]
@@ -239,7 +239,7 @@ func TestPrivateBlobRangeUsesClientToken(t *testing.T) {
 		}
 
 		if got := other.Metric(testfarm.ColdRangeBytes); got != 101 {
-			t.Errorf("%s = %.0f; want 101", testfarm.ColdRangeBytes, got)
+			t.Errorf("metric %s = %.0f; want 101 (the size of the range)", testfarm.ColdRangeBytes, got)
 		}
 	})
 }

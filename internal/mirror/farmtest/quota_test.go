@@ -15,7 +15,7 @@ import (
 
 // Docker Hub's pull limit counts manifest downloads, but not HEAD requests. A farm downloads each manifest once,
 // whereas direct pulls download it once per host. The README and docs/performance.md quote these counts.
-func TestDeploymentManifestDownloads(t *testing.T) {
+func TestDeploymentDownloadsEachManifestOnce(t *testing.T) {
 	t.Parallel()
 	tests := []struct {
 		name       string

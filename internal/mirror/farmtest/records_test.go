@@ -40,9 +40,9 @@ func (m mirrorFarm) editStore(n *testfarm.Node, edit func(*blobstore.Store)) {
 	})
 }
 
-// A server persists a replicated link between a repository and a blob once it has used the link, so the image stays
-// available after a restart during an outage (P15).
-func TestRecordReplicasArePersistedOnUse(t *testing.T) {
+// Images stay available after servers restart during an outage (P15). Servers learn from each other which repositories
+// contain a blob, and save each such record to disk when they first use it.
+func TestReplicatedRecordsAreSavedToDiskWhenUsed(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		m := startMirrorFarm(t, testfarm.Options{Servers: 3})
 		first, others := m.Nodes[0], m.Nodes[1:]
@@ -75,8 +75,8 @@ func TestRecordReplicasArePersistedOnUse(t *testing.T) {
 	})
 }
 
-// After a restart during an outage, a persisted replica of a record must not restore access that was revoked (P6).
-func TestRecordsOnDiskRespectRevocation(t *testing.T) {
+// Access to a layer stays revoked after the servers restart during an outage and reload their records from disk (P6).
+func TestRestartDuringOutageKeepsAccessRevoked(t *testing.T) {
 	testsize.Heavy(t)
 	for name, revoke := range map[string]func(mirrorFarm){
 		"removed": func(m mirrorFarm) {
@@ -110,7 +110,7 @@ func TestRecordsOnDiskRespectRevocation(t *testing.T) {
 	}
 }
 
-// The records of pinned and kept images are not evicted when the store exceeds MaxRecords (P15).
+// Images that are pinned or kept warm do not lose their metadata when the store exceeds MaxRecords (P15).
 func TestRecordLimitExemptsPinnedAndKeptImages(t *testing.T) {
 	const maxRecords = 40
 	testfarm.Test(t, func(t *testing.T) {
@@ -180,7 +180,7 @@ func putTagRecord(t *testing.T, store *blobstore.Store, key string, record map[s
 	testfarm.NoError(t, store.PutRecord("tag", key, raw, time.Time{}))
 }
 
-func TestTruncatedListPrefersCachedAndRecentTags(t *testing.T) {
+func TestTruncatedImageListKeepsTagsOfPulledImages(t *testing.T) {
 	testsize.Heavy(t)
 	inMirrorFarm(t, func(m mirrorFarm) {
 		pullTen := func(prefix string, n *testfarm.Node) {
@@ -208,7 +208,8 @@ func TestTruncatedListPrefersCachedAndRecentTags(t *testing.T) {
 			}
 		}
 		if tagged != 20 || !list.Truncated {
-			m.T.Errorf("List has %d tagged images, truncated: %t; want 20, true", tagged, list.Truncated)
+			m.T.Errorf("List returned %d tagged images with Truncated = %t; want 20 images and Truncated = true",
+				tagged, list.Truncated)
 		}
 	})
 }

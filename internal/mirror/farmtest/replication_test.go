@@ -14,7 +14,8 @@ import (
 	"github.com/pullonce/pullonce/test/testsize"
 )
 
-// replicationDelay is long enough for nodes to look up skipped layers and for servers to replicate their records once.
+// replicationDelay is long enough for nodes to finish their background lookups after a pull, and for servers to copy
+// the resulting metadata to each other.
 const replicationDelay = 7 * time.Second
 
 // releaseTen publishes a version of ten services and pulls each through the first agent. All versions of a service
@@ -42,7 +43,7 @@ func (m mirrorFarm) wantPullsDuringOutage(all []release) {
 }
 
 // Images that an agent has pulled stay available during an upstream outage, even if one server is down (P15).
-func TestRecordsSurviveServerFailure(t *testing.T) {
+func TestCachedImagesSurviveServerFailure(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		m := startMirrorFarm(t, testfarm.Options{Servers: 3, Agents: 2})
 		all := m.releaseTen("good")
@@ -52,7 +53,7 @@ func TestRecordsSurviveServerFailure(t *testing.T) {
 }
 
 // Images that an agent has pulled stay available during an upstream outage after all servers are replaced (P13, P15).
-func TestRecordsSurviveReplacingAllServers(t *testing.T) {
+func TestCachedImagesSurviveReplacingAllServers(t *testing.T) {
 	testsize.Heavy(t)
 	testfarm.Test(t, func(t *testing.T) {
 		m := startMirrorFarm(t, testfarm.Options{Servers: 3, Agents: 2})
@@ -68,7 +69,7 @@ func TestRecordsSurviveReplacingAllServers(t *testing.T) {
 }
 
 // After a rollback and the removal of the bad version, the good version stays available during an outage (P15).
-func TestRecordsSurviveRemovalOfOtherVersion(t *testing.T) {
+func TestCachedImagesSurviveRemovalOfOtherVersion(t *testing.T) {
 	testsize.Heavy(t)
 	testfarm.Test(t, func(t *testing.T) {
 		m := startMirrorFarm(t, testfarm.Options{Servers: 3, Agents: 2})
@@ -91,8 +92,9 @@ func TestRecordsSurviveRemovalOfOtherVersion(t *testing.T) {
 	})
 }
 
-// When a tag's owner fails during an outage, replicated records must not restore access that was revoked (P6, P16).
-func TestRecordReplicasRespectRevocation(t *testing.T) {
+// Access to a tag stays revoked if the server responsible for it fails during an outage, although other servers have
+// received copies of its records (P6, P16).
+func TestReplicatedRecordsDoNotRestoreRevokedAccess(t *testing.T) {
 	testsize.Heavy(t)
 	for name, revoke := range map[string]func(m mirrorFarm, digest string){
 		"denied": func(m mirrorFarm, _ string) {

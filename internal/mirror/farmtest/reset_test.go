@@ -12,7 +12,7 @@ import (
 
 // Three nodes pull an image, and the upstream resets all blob requests after it has sent the config. The number of
 // retries must stay bounded (P17).
-func TestPrefetchDoesNotFloodResettingUpstream(t *testing.T) {
+func TestPrefetchLimitsRetriesAfterConnectionResets(t *testing.T) {
 	testsize.Heavy(t)
 	testfarm.Test(t, func(t *testing.T) {
 		const maxRequests = 300

@@ -24,7 +24,7 @@ import (
 
 // A new upstream policy that rejects a cached manifest takes effect after an hour, and stays in effect during an
 // outage (P16).
-func TestPolicyAppliesToCachedDigestAfterOneHour(t *testing.T) {
+func TestUpstreamPolicyAppliesToCachedImageAfterOneHour(t *testing.T) {
 	testsize.Heavy(t)
 	t.Parallel()
 	for name, user := range map[string]string{"public": "", "private": "alice"} {
@@ -55,7 +55,7 @@ func TestPolicyAppliesToCachedDigestAfterOneHour(t *testing.T) {
 }
 
 // A pinned image stays available when a new upstream policy rejects it with 412 (P16).
-func TestPolicyDoesNotAffectPinnedImage(t *testing.T) {
+func TestUpstreamPolicyDoesNotAffectPinnedImage(t *testing.T) {
 	testsize.Heavy(t)
 	testfarm.Test(t, func(t *testing.T) {
 		s := parseScenario("412,everywhere,repository,pinned,containerd,other,anonymous-farm,same,lasting")
@@ -72,7 +72,7 @@ func TestPolicyDoesNotAffectPinnedImage(t *testing.T) {
 }
 
 // A node passes the upstream's error message on to the client only if the upstream request was anonymous.
-func TestPolicyMessageForwardedOnlyIfAnonymous(t *testing.T) {
+func TestUpstreamErrorTextForwardedOnlyIfAnonymous(t *testing.T) {
 	inMirrorFarm(t, func(m mirrorFarm) {
 		m.Hub.MustFault(hub.Fault{Kind: hub.Manifest, Do: hub.Status, Status: http.StatusPreconditionFailed})
 		for repo, want := range map[string]bool{testfarm.OpenRepo: true, testfarm.SecretRepo: false} {
@@ -149,7 +149,7 @@ func TestRateLimitDoesNotExposePrivateContent(t *testing.T) {
 
 // If the storage server's certificate is untrusted, nodes redirect clients to it only for public layers. Otherwise, an
 // impostor could obtain a URL that grants access to a private layer (P6).
-func TestRedirectToUntrustedStorageOnlyIfPublic(t *testing.T) {
+func TestRedirectToUntrustedStorageOnlyForPublicLayers(t *testing.T) {
 	inMirrorFarm(t, func(m mirrorFarm) {
 		m.Hub.MustFault(hub.Fault{Kind: hub.Redirect, Do: hub.Elsewhere, URL: m.AddStorage(m.Hub, nil, true)})
 		m.Want(http.StatusServiceUnavailable, "alice", m.PushBlob("private"), m.Nodes...)
@@ -162,7 +162,7 @@ func TestRedirectToUntrustedStorageOnlyIfPublic(t *testing.T) {
 }
 
 // Cached tag lists and referrers lists are refreshed after tag_ttl (P16).
-func TestListsExpireAfterTagTTL(t *testing.T) {
+func TestTagAndReferrersListsExpireAfterTTL(t *testing.T) {
 	inMirrorFarm(t, func(m mirrorFarm) {
 		subject := path.Base(m.publish(m.Agent))
 		lists := []string{tagList, "referrers/" + subject}
@@ -234,7 +234,7 @@ func TestUnreachableUpstreamFailsFast(t *testing.T) {
 }
 
 // Neither an unresponsive repository nor an error status from the /v2/ probe marks an upstream as unreachable (P16).
-func TestUpstreamStaysReachableIfOneRepoHangs(t *testing.T) {
+func TestUpstreamNotMarkedDownIfOneRepoHangs(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		// Probes carry no token, so with authentication enabled they would get a 401 before the Ping fault applies.
 		m := startMirrorFarm(t, testfarm.Options{Servers: 1, Agents: 1, Hub: hub.Config{AuthOff: true}})
@@ -252,13 +252,13 @@ func TestUpstreamStaysReachableIfOneRepoHangs(t *testing.T) {
 		}
 
 		if m.Hub.Stats().Pings == before {
-			t.Error("upstream returned 502 to no probes; want at least 1")
+			t.Error("upstream received no /v2/ probes; want at least 1")
 		}
 	})
 }
 
 // A flood of denied requests must not evict cached tags from the record store (P4, P15).
-func TestTagNotEvictedByDenials(t *testing.T) {
+func TestTagNotEvictedByFloodOfDeniedRequests(t *testing.T) {
 	const maxRecords = 100
 	inMirrorFarm(t, func(m mirrorFarm) {
 		want := testfarm.PutImage(m.T, m.Farm, 5830, testfarm.Web, "1", 3000)

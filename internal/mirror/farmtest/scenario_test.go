@@ -78,8 +78,8 @@ func randomScenario(random *rand.Rand) scenario {
 	}
 }
 
-// allPairs returns scenarios that cover every pair of values from different dimensions, excluding scenarios with a
-// known difference. The scenarios that cover the most pairs come first.
+// allPairs returns scenarios for pairwise testing, which cover the combinations of values of any two fields. It omits
+// scenarios in which the farm is known to differ from a registry. Those that cover the most pairs come first.
 func allPairs() []scenario {
 	random := rand.New(rand.NewPCG(58, 0))
 	var candidates []scenario
@@ -118,7 +118,7 @@ func allPairs() []scenario {
 
 const subjectRepo, unrelatedRepo = "team/app", "team/unrelated"
 
-// A stage is a farm that has been set up for a scenario and is ready for fault injection.
+// A stage is the test fixture for one scenario. It holds the farm, its upstream and the digests of the test image.
 type stage struct {
 	scenario
 	*testfarm.Farm
@@ -132,7 +132,8 @@ type stage struct {
 	old, current oci.Digest // the tag's digest in the farm's cache and at the upstream, respectively
 }
 
-// newStage starts two servers, one agent that prepares the image, and the given number of agents that pull it.
+// newStage starts a farm for scenario s, without injecting the fault yet. The farm has two servers, one agent that
+// caches the test image in advance if s requires it, and the given number of agents for the pulls under test.
 func newStage(t *testing.T, s scenario, hosts int) *stage {
 	users := hub.Config{Users: map[string]string{"alice": "a-pass", testfarm.FarmUser: "f-pass"}}
 	f := testfarm.New(t, users)
@@ -198,7 +199,8 @@ func (st *stage) push(repo, tag string) oci.Digest {
 	return doc.Digest
 }
 
-// prepareImage puts the image into the state that the scenario requires, using an agent that compare does not use.
+// prepareImage pushes the test image to the upstream, and then caches, pins or blocks it as the scenario requires.
+// It pulls through the first agent, which takes no part in the pulls under test.
 func (st *stage) prepareImage() {
 	first := st.Agents()[0]
 	name := st.name + "/" + subjectRepo + ":1"

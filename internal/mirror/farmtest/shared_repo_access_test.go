@@ -29,9 +29,9 @@ func withSharedRepo(t *testing.T, test func(m mirrorFarm, first string)) {
 	}
 }
 
-// The farm loses access to a shared repository, and alice then pulls new content through the server. The agent, whose
-// records are out of date, must not serve that content to anonymous clients (P6).
-func TestSharedRepoStaleRecordExposesNothingNew(t *testing.T) {
+// After the farm's credentials lose access to a shared repository, new content that a user pulls must stay private,
+// even on an agent that has not noticed the change yet (P6).
+func TestSharedRepoHidesNewContentAfterFarmLosesAccess(t *testing.T) {
 	withSharedRepo(t, func(m mirrorFarm, first string) {
 		m.restrict("alice")
 		secret := m.Push("latest", "secret")
@@ -52,7 +52,7 @@ func TestSharedRepoStaleRecordExposesNothingNew(t *testing.T) {
 
 // A manifest that the server could read only with alice's token must stay private, even during a rate limit or if the
 // farm can read other manifests in the same shared repository (P6).
-func TestSharedRepoExcludesUserOnlyManifests(t *testing.T) {
+func TestSharedRepoHidesManifestsThatFarmCannotRead(t *testing.T) {
 	withSharedRepo(t, func(m mirrorFarm, _ string) {
 		m.restrict("alice")
 		secret := m.Push("next", "secret")

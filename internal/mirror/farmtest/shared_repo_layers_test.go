@@ -33,9 +33,9 @@ func startSharingFarm(t *testing.T) *testfarm.Farm {
 	return f
 }
 
-// An agent downloads the layers that it owns, but other nodes do not trust its claim that the repository contains them.
-// All nodes must nevertheless be able to serve the image during an outage.
-func TestOutageKeepsAgentOwnedLayersAvailable(t *testing.T) {
+// During an outage, all nodes can serve layers that an agent downloaded, even though they do not trust agents to report
+// which repository contains a layer.
+func TestLayersDownloadedByAgentServedDuringOutage(t *testing.T) {
 	t.Parallel()
 	for _, repo := range []string{"library/app", testfarm.SecretRepo} {
 		t.Run(repo, func(t *testing.T) {
@@ -68,7 +68,7 @@ func TestOutageKeepsAgentOwnedLayersAvailable(t *testing.T) {
 }
 
 // Layers that a user can read but the farm's credentials cannot must stay private, even in a shared repository.
-func TestSharedRepoExcludesUserOnlyLayers(t *testing.T) {
+func TestSharedRepoHidesLayersThatFarmCannotRead(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := startSharingFarm(t)
 		testfarm.PutImage(t, f, 6101, testfarm.SecretRepo, "latest", 3000)

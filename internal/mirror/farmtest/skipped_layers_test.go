@@ -27,8 +27,8 @@ func pullSkipping(t *testing.T, f *testfarm.Farm, r release, layers ...[]byte) {
 	}
 }
 
-// An engine skips a layer that it already has from another repository. The farm looks that layer up in the background,
-// so that it can serve the whole image during an outage (P15).
+// The farm can serve a whole image during an outage, even if engines skipped one of its layers because they already had
+// it from another repository. Nodes look up such layers in the background (P15).
 func TestSkippedLayerServedDuringOutage(t *testing.T) {
 	testsize.Heavy(t)
 	t.Parallel()
@@ -62,7 +62,8 @@ func TestSkippedLayerServedDuringOutage(t *testing.T) {
 	}
 }
 
-// If the lookup of a skipped layer fails, the farm stops its background lookups, and later pulls still succeed (P17).
+// Nodes look up the layers that an engine did not request in the background. If one lookup fails, they abandon the
+// rest, and later pulls still succeed (P17).
 func TestSkippedLayerLookupFailureIsHarmless(t *testing.T) {
 	testsize.Heavy(t)
 	t.Parallel()
@@ -92,8 +93,8 @@ func TestSkippedLayerLookupFailureIsHarmless(t *testing.T) {
 	}
 }
 
-// A small skipped layer that was cached from another shared repository is verified with one download, and is then
-// available during an outage (P15).
+// If an engine skips a small layer that it has from another shared repository, the farm downloads the layer once to
+// verify that both repositories contain it. The whole image is then available during an outage (P15).
 func TestSkippedLayerVerifiedAcrossSharedRepos(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{
@@ -124,9 +125,9 @@ func TestSkippedLayerVerifiedAcrossSharedRepos(t *testing.T) {
 	})
 }
 
-// A skipped private layer must not become readable through another repository unless a download verifies that the
-// repository contains it (P6).
-func TestSkippedLayerRequiresVerification(t *testing.T) {
+// Listing a private layer in a public image, and pulling that image without the layer, must not expose it (P6). Only a
+// successful download proves that the public repository contains the layer.
+func TestSkippedLayerStaysPrivateUnlessVerified(t *testing.T) {
 	t.Parallel()
 	for name, fault := range map[string]hub.Fault{
 		"HEAD succeeds but GET fails": {Method: http.MethodGet, Do: hub.Status, Status: http.StatusNotFound},
@@ -155,9 +156,9 @@ func TestSkippedLayerRequiresVerification(t *testing.T) {
 	}
 }
 
-// A client inspects one image and then pulls another with the same base layer. The inspected image's other layers must
-// not be treated as skipped.
-func TestSkippedLayerLookupIgnoresInspectedImage(t *testing.T) {
+// Nodes must not look up the layers of an image whose config a client only inspected, even if the client then pulls
+// another image with the same base layer.
+func TestInspectingImageTriggersNoLayerLookups(t *testing.T) {
 	inMirrorFarm(t, func(m mirrorFarm) {
 		base := []byte("base")
 		top := []byte("top")

@@ -14,8 +14,8 @@ import (
 	"github.com/pullonce/pullonce/test/testsize"
 )
 
-// The server that owns a tag is down while the tag moves, and again while it is deleted. An outage follows each
-// restart, during which the server's outdated record must not override newer records on other nodes.
+// During an outage, a server's outdated digest for a tag must not override newer information on other nodes. Here, the
+// server is offline when the tag is moved, and again when it is deleted.
 func TestStaleTagNeverRevertsToOlderDigest(t *testing.T) {
 	t.Parallel()
 	for name, o := range map[string]testfarm.Options{
@@ -55,7 +55,7 @@ func TestStaleTagNeverRevertsToOlderDigest(t *testing.T) {
 }
 
 // During an outage, a server with an outdated tag list fetches the newer list from another server.
-func TestStaleListRefreshedFromOtherServer(t *testing.T) {
+func TestStaleTagListRefreshedFromOtherServer(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		m := startMirrorFarm(t, testfarm.Options{Servers: 2})
 		eachPage := func(check func(page string)) {
@@ -84,8 +84,8 @@ func TestStaleListRefreshedFromOtherServer(t *testing.T) {
 	})
 }
 
-// An agent persists a digest that it learned from a server's stale reply, so it can serve the digest after a crash
-// while the server is down. It refreshes the tag once the rate limit is lifted (P3).
+// While the upstream is rate limiting, an agent gets a tag's last known digest from a server and saves it to disk. The
+// agent still serves that digest after a crash, and refreshes the tag once the limit is lifted (P3).
 func TestStaleTagSurvivesAgentCrash(t *testing.T) {
 	inMirrorFarm(t, func(m mirrorFarm) {
 		m.publish(m.Agent)
@@ -128,8 +128,8 @@ func TestRateLimitDoesNotRestoreDeletedTag(t *testing.T) {
 	})
 }
 
-// The server was down during alice's pull and still considers the tag public. When anonymous requests are rate limited,
-// its stale reply must not expose the newer, private digest that the agent has cached (P6).
+// An agent must not reveal a tag's new, private digest to anonymous clients, even if a server that missed the change
+// and is now rate limited reports that the tag is public (P6).
 func TestStaleTagDoesNotExposePrivateDigest(t *testing.T) {
 	inMirrorFarm(t, func(m mirrorFarm) {
 		public := m.publish(m.Agent)
@@ -147,8 +147,8 @@ func TestStaleTagDoesNotExposePrivateDigest(t *testing.T) {
 	})
 }
 
-// After an hour, the upstream must confirm that content is still public. This revalidation must not add a request or a
-// timeout for each layer (P3).
+// Cached layers are served promptly even when the hourly check that they are still public is due. The check must not
+// add an upstream request or a timeout for each layer (P3).
 func TestStaleLayersServedWithoutDelay(t *testing.T) {
 	testsize.Heavy(t)
 	inMirrorFarm(t, func(m mirrorFarm) {
@@ -178,7 +178,7 @@ func TestStaleLayersServedWithoutDelay(t *testing.T) {
 
 // While the servers are down, an agent without egress can fetch content from another agent, but serves it only if a
 // server has previously confirmed that it is public (P3, P12).
-func TestNoEgressAgentTrustsOnlyServers(t *testing.T) {
+func TestAgentWithoutEgressTrustsOnlyServers(t *testing.T) {
 	inMirrorFarm(t, func(m mirrorFarm) {
 		noEgress := m.AddAgent(func(c *node.Config) { c.Egress = node.EgressNo })
 		m.Settle()
@@ -204,7 +204,7 @@ func TestNoEgressAgentTrustsOnlyServers(t *testing.T) {
 
 // The upstream fails after two tags are warmed but before any client requests them. Anonymous clients must get the
 // public tag but not the private tag (P3, P6).
-func TestWarmPreservesTagVisibility(t *testing.T) {
+func TestWarmedTagsKeepAccessRulesDuringOutage(t *testing.T) {
 	inMirrorFarm(t, func(m mirrorFarm) {
 		m.Push("latest", "")
 		public := testfarm.PutImage(m.T, m.Farm, 1, testfarm.OpenRepo, "latest", 3000)

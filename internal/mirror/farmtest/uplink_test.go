@@ -72,7 +72,7 @@ var partitions = map[string]func(*testfarm.Farm, *testfarm.Node){
 }
 
 // If a blob's owner loses its connection to the upstream, another node takes over the download promptly (P16).
-func TestPartitionedOwnerFailsOverQuickly(t *testing.T) {
+func TestDownloadFailsOverQuicklyIfNodeLosesUpstream(t *testing.T) {
 	testsize.Heavy(t)
 	t.Parallel()
 	const size, rate = 24 * mib, 8 * mib
@@ -185,8 +185,8 @@ func TestStatusSuggestsDisablingEgress(t *testing.T) {
 	})
 }
 
-// If a blob's owner has a slow link to the upstream, its successor takes over the download (P16).
-func TestSlowOwnerIsReplacedBySuccessor(t *testing.T) {
+// If the node that downloads a blob has a slow link to the upstream, the next node on the hash ring takes over (P16).
+func TestSlowDownloadIsTakenOverByAnotherNode(t *testing.T) {
 	testsize.Heavy(t)
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 4})
@@ -197,13 +197,14 @@ func TestSlowOwnerIsReplacedBySuccessor(t *testing.T) {
 		testfarm.WantWithin(t, "the pull",
 			testfarm.StartPulls(t, testfarm.BlobPull(t, d), f.Nodes...)(), maxFailoverDelay)
 		if got := f.Sum("p2pd_transfer_takeover_fetches_total"); got != 1 {
-			t.Errorf("takeovers = %v; want 1", got)
+			t.Errorf("other nodes took over the download %v times; want 1", got)
 		}
 	})
 }
 
-// If the upstream is equally slow for all nodes, speculative downloads add at most 5% to the upstream traffic (P1).
-func TestSlowUpstreamSendsBlobsOnce(t *testing.T) {
+// If the upstream is equally slow for all nodes, their attempts to take over each other's slow downloads add at most 5%
+// to the upstream traffic (P1).
+func TestSlowUpstreamCausesLittleDuplicateTraffic(t *testing.T) {
 	testsize.Heavy(t)
 	t.Parallel()
 	for name, c := range map[string]struct {
@@ -254,7 +255,7 @@ func TestPullSurvivesSlowDNS(t *testing.T) {
 		for seed := range uint64(2) { // the first round creates the tag, and the second moves it
 			want := testfarm.PutImage(m.T, m.Farm, 4780+seed, testfarm.Web, "1", mib)
 			if got, err := enginePull(m.T.Context(), m.Agent, testfarm.Web); err != nil || got != want.Digest.String() {
-				m.T.Errorf("pull = %s, %v; want %s", got, err, want.Digest)
+				m.T.Errorf("pull with slow DNS returned digest %s, error %v; want digest %s", got, err, want.Digest)
 			}
 			time.Sleep(10 * time.Minute) // let connections and tokens expire
 		}

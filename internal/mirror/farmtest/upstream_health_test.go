@@ -135,7 +135,7 @@ func TestStatusReportsUpstreamConfigMismatch(t *testing.T) {
 	})
 }
 
-func TestStatusToleratesBuiltinUpstreamMismatch(t *testing.T) {
+func TestStatusNotDegradedIfBuiltinUpstreamsDiffer(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 1, Change: func(i int, c *node.Config) {
 			if i == 1 { // simulate an older release with fewer built-in upstreams

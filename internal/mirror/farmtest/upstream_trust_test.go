@@ -140,7 +140,7 @@ func TestHostedLayerVerifiedOnceAgainstUpstream(t *testing.T) {
 		h.Blob(testfarm.RandomBytes(2, 3*mib))
 
 		testfarm.PullAt(t, testfarm.AppRepo, fast, f.Nodes...)
-		time.Sleep(61 * time.Minute) // renewing the expired repository link must not require another download
+		time.Sleep(61 * time.Minute) // the hourly recheck of the layer must not download it again
 		testfarm.PullAt(t, testfarm.AppRepo, fast, f.Nodes...)
 
 		testfarm.SlowDown(f, large, 10<<10) // the download takes five minutes, which exceeds the client's timeout

@@ -149,12 +149,12 @@ func TestRecorderGroupsRequestsByEngineAndImage(t *testing.T) {
 			got = append(got, p.Engine+"/"+p.Result, p.Bytes.Total())
 		}
 		if want := "[/ok 0 podman/ok 0 /failed 7 /ok 3]"; fmt.Sprint(got) != want {
-			t.Errorf("pulls = %v; want %s", got, want)
+			t.Errorf("recorded pulls (engine/result and bytes) = %v; want %s", got, want)
 		}
 	})
 }
 
-func TestRecorderKeeps100PullsAndLogsAll(t *testing.T) {
+func TestRecorderLimitsHistoryButLogsEveryPull(t *testing.T) {
 	withHost(t, func(t *testing.T, h *host) {
 		h.Manifest(request(":long"), manifest("long", "x"))
 		h.Blob(request("x"))
@@ -218,7 +218,7 @@ func BenchmarkRepeatedManifest(b *testing.B) {
 	}
 }
 
-// An engine that already has the manifest sends only a HEAD request before it downloads the layers.
+// A pull is recorded even if the engine already has the manifest and sends only a HEAD request for it.
 func TestRecorderTracksPullWithCachedManifest(t *testing.T) {
 	withHost(t, func(t *testing.T, h *host) {
 		head := request(":v1")

@@ -16,7 +16,7 @@ import (
 )
 
 // Docker, ctr and skopeo record image names in different annotations.
-func TestEntryNameParsesAnnotations(t *testing.T) {
+func TestImageNameIsReadFromIndexAnnotations(t *testing.T) {
 	for _, c := range []struct{ ref, name, repository, tag string }{
 		{"1", "docker.io/library/nginx:1", "docker.io/library/nginx", "1"}, // Docker, ctr
 		{"1", "", "", "1"}, // skopeo
@@ -29,7 +29,7 @@ func TestEntryNameParsesAnnotations(t *testing.T) {
 		e.Annotations.Ref = c.ref
 		e.Annotations.Name = c.name
 		if repository, tag := e.name(); repository != c.repository || tag != c.tag {
-			t.Errorf("name() with annotations %+v = %q, %q; want %q, %q",
+			t.Errorf("entry with annotations %+v has repository %q and tag %q; want %q and %q",
 				e.Annotations, repository, tag, c.repository, c.tag)
 		}
 	}

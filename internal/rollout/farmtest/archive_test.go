@@ -61,7 +61,7 @@ func wantReferrer(t *testing.T, n *testfarm.Node, repo string, subject, referrer
 	testfarm.NoError(t, testfarm.PullImage(t.Context(), n, repo, referrer.Digest.String()))
 }
 
-func TestImportServesAllHostsWithoutUpstream(t *testing.T) {
+func TestImportedImageServedOnAllHostsWithoutUpstream(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		online := testfarm.RolloutFarm(t, 1)
 		amd, arm := testfarm.RandomImage(t, 9100, "amd64"), testfarm.RandomImage(t, 9101, "arm64")
@@ -248,7 +248,7 @@ func TestImportRestoresHostedImages(t *testing.T) {
 }
 
 // An import overwrites pinned and hosted tags only if Replace is set. It always overwrites cached tags.
-func TestImportTagConflicts(t *testing.T) {
+func TestImportNeedsReplaceForPinnedOrHostedTags(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 1})
 		app := testfarm.HostedAt(t, f.Nodes[0], "team/app")
@@ -416,7 +416,7 @@ func TestExportSinglePlatformKeepsIndexDigest(t *testing.T) {
 }
 
 // A private image is exported with the farm's credentials. Importing it does not expose the rest of its repository.
-func TestExportPrivateImage(t *testing.T) {
+func TestImportOfPrivateImageKeepsRestOfRepoPrivate(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.PrivateFarm(t, 2, true, nil)
 		f.SettleCatalog(f.Nodes...)
@@ -445,7 +445,7 @@ func TestExportPrivateImage(t *testing.T) {
 }
 
 // Neither an agent nor a client with push permission can create or modify imported images (P12).
-func TestImportRequiresServerOperator(t *testing.T) {
+func TestImportAllowedOnlyForOperatorOnServer(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 1})
 		server := f.Nodes[0]

@@ -27,7 +27,7 @@ func wantBlocked(t *testing.T, path string, nodes ...*testfarm.Node) {
 		get := n.Request(t.Context(), http.MethodGet, path, testfarm.AcceptAll...)
 		hasReason := bytes.Contains(get.Body, []byte(testfarm.BlockReason))
 		if head.Status != http.StatusForbidden || get.Status != http.StatusForbidden || !hasReason {
-			t.Errorf("%s on %s: HEAD = %d, GET = %d %.200q; want 403 with the block reason",
+			t.Errorf("requests for %s on %s: HEAD = %d, GET = %d %.200q; want 403 with the block reason",
 				path, n.Name(), head.Status, get.Status, get.Body)
 		}
 	}
@@ -134,7 +134,7 @@ func TestBlockAppliesToAllNamesAndOperations(t *testing.T) {
 
 // Blocking an index blocks its platform manifests only in the same repository, because an attacker can publish an
 // index that lists a legitimate image.
-func TestBlockScopesPlatformsToRepository(t *testing.T) {
+func TestBlockOfIndexSparesItsImagesInOtherRepos(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 1})
 		n := f.Nodes[0]
@@ -295,7 +295,7 @@ func TestBlockRequiresServerAndValidReason(t *testing.T) {
 	})
 }
 
-func TestBlockIncompleteAboveRepositoryLimit(t *testing.T) {
+func TestBlockMarkedIncompleteIfImageInTooManyRepos(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 1})
 		index, err := images.Index(testfarm.RandomImage(t, 4820, "amd64"), testfarm.RandomImage(t, 4821, "arm64"))

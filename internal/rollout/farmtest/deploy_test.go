@@ -144,7 +144,7 @@ func TestDeployerRequiresMutualAuthentication(t *testing.T) {
 		addresses := "https://127.0.0.1:1," + otherFarm + "," + address
 		list, err := deployClient(t, f, addresses, ca, "secret").Hosts(t.Context(), 0)
 		if err != nil || list.Self != f.Nodes[0].ID() {
-			t.Errorf("Hosts() after two unusable addresses: Self = %q, error = %v; want %s",
+			t.Errorf("Hosts() with two unusable addresses listed first reached server %q, error %v; want server %s",
 				list.Self, err, f.Nodes[0].ID())
 		}
 

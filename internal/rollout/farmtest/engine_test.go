@@ -111,14 +111,14 @@ func TestPinUpdatesEngineTags(t *testing.T) {
 
 		back := testfarm.RunImageCommand(t, f, imageapi.Previous, testfarm.WebStable, imageapi.Request{})
 		if back.Images[0].Name.Digest != old.Digest || back.History[0].EngineHosts != "all" {
-			t.Errorf("previous = %+v; want the old digest and EngineHosts = all", back)
+			t.Errorf("rollback target = %+v; want the old digest and EngineHosts = all", back)
 		}
 	})
 }
 
 // A hold (the temporary pin used during a deployment) does not change tags in container engines. It expires
 // automatically if p2pctl and its server are killed before they release it.
-func TestHoldExpiresWithoutChangingEngineTags(t *testing.T) {
+func TestTemporaryPinExpiresWithoutChangingEngineTags(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 3, Agents: 1})
 		engine := testfarm.AttachP2pengine(t, f, f.Nodes[3])
@@ -146,7 +146,7 @@ func TestHoldExpiresWithoutChangingEngineTags(t *testing.T) {
 
 		err := tryCommand(t, f.Nodes[0], imageapi.History, testfarm.WebStable)
 		if !strings.Contains(fmt.Sprint(err), "not found") {
-			t.Errorf("history = %v; want a not-found error", err)
+			t.Errorf("tag history after the temporary pin expired = %v; want a not-found error", err)
 		}
 		engine.Change(func(r *p2pengineapi.Report) {
 			if len(r.Tags) > 0 {
@@ -174,7 +174,7 @@ func TestEngineMisconfigurationIsReported(t *testing.T) {
 			t.Errorf("warm = %+v; want a failure that identifies the agent without p2pengine", r)
 		}
 		if len(r.Failed) != 1 || r.Failed[0].ID != server.ID() {
-			t.Errorf("exempt hosts = %+v; want only the server without an engine", r.Failed)
+			t.Errorf("hosts skipped by the warm-up = %+v; want only the server without an engine", r.Failed)
 		}
 
 		r = testfarm.RunImageCommand(t, f, imageapi.SetPin, testfarm.WebStable, imageapi.Request{})
@@ -215,13 +215,13 @@ func TestWarmIncludesServersWithEngine(t *testing.T) {
 			t.Errorf("warm = %+v; want a failure that identifies the server with Docker", r)
 		}
 		if len(r.Failed) != 1 || r.Failed[0].ID != withoutEngine.ID() {
-			t.Errorf("exempt hosts = %+v; want only the server without an engine", r.Failed)
+			t.Errorf("hosts skipped by the warm-up = %+v; want only the server without an engine", r.Failed)
 		}
 	})
 }
 
 // A pin with a TTL reports its expiry in a warning and a metric. A pin without a TTL causes no warning.
-func TestPinExpiryWarning(t *testing.T) {
+func TestPinWithTTLWarnsAboutExpiry(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.RolloutFarm(t, 1)
 		f.SettleCatalog(f.Nodes...)
@@ -243,7 +243,7 @@ func TestPinExpiryWarning(t *testing.T) {
 }
 
 // A tag's history keeps the last 20 pinned digests, and commands accept abbreviations of these digests.
-func TestPinHistoryAndShortDigests(t *testing.T) {
+func TestPinHistoryIsBoundedAndResolvesShortDigests(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.RolloutFarm(t, 1)
 		var pinned []oci.Digest
@@ -321,7 +321,7 @@ func TestImagesInUseSurviveUpstreamDeletion(t *testing.T) {
 }
 
 // A host cannot make the farm download a private image by reporting that it runs the image (P12).
-func TestRunningPrivateImageIsNotFetched(t *testing.T) {
+func TestPrivateImageNotFetchedWhenReportedAsRunning(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.PrivateFarm(t, 1, true, nil)
 		secret := testfarm.PutImage(t, f, 2775, testfarm.SecretRepo, "stable", 2048)
@@ -401,8 +401,8 @@ func TestWarmValidatesManifestLayers(t *testing.T) {
 	})
 }
 
-// An engine's pull grant is valid for only one repository, because Docker also sends the grant to any URLs that a
-// manifest lists (P6).
+// The token that lets an engine pull a warmed image is valid only for that image's repository (P6). The token can leak,
+// because Docker also sends it to any URLs that a manifest lists.
 func TestEngineGrantIsScopedToRepository(t *testing.T) {
 	testfarm.InMirrorFarm(t, func(m testfarm.MirrorFarm) {
 		engine := testfarm.AttachP2pengine(m.T, m.Farm, m.Agent)

@@ -36,7 +36,7 @@ func keptImages(t *testing.T, f *testfarm.Farm) (kept []imageapi.Image) {
 
 // A keep rule preloads its tag's current image on all hosts, including hosts that join later. It respects pins and
 // blocks.
-func TestKeepWarmFollowsTagPinsAndBlocks(t *testing.T) {
+func TestKeepWarmFollowsTagAndRespectsPinsAndBlocks(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 1})
 		v1 := testfarm.PutImage(t, f, 3700, testfarm.Web, "stable", 2048)

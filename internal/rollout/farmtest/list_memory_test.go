@@ -93,7 +93,7 @@ func TestImageCommandsUseBoundedMemory(t *testing.T) {
 			grown := heap.growth(func() {
 				r := testfarm.RunImageCommand(t, f, c, testfarm.Web+":0", imageapi.Request{})
 				if len(r.Images) == 0 || len(r.Failed) > 0 {
-					t.Errorf("%s = %+v; want at least one image and no failed hosts", c, r)
+					t.Errorf("%s command returned %+v; want at least one image and no failed hosts", c, r)
 				}
 			})
 			t.Logf("%s grew the heap by %d MiB", c, grown/mib)

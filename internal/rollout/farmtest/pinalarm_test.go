@@ -14,7 +14,7 @@ import (
 
 // A failed pull of a pinned image raises an alarm even if it is for a different platform than the node's. Such pulls
 // come from clients that use --platform or that run on a host without a node.
-func TestPinAlarmOnFailedCrossPlatformPull(t *testing.T) {
+func TestPinnedImageRaisesAlarmIfCrossPlatformPullFails(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.RolloutFarm(t, 1, func(_ int, c *node.Config) { c.Rollout.Platform = "linux/amd64" })
 		platforms := stableIndex(t, f, 9120, "arm64", "amd64") // PullImage selects the first platform

@@ -90,7 +90,7 @@ func TestPinSwitchesAllHostsAtomically(t *testing.T) {
 
 // A node learns of pins that were set while it was offline, and still applies them when it later restarts without any
 // other node (P7).
-func TestPinReachesOfflineNodeAndPersists(t *testing.T) {
+func TestPinReachesOfflineNodeAndSurvivesRestart(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.RolloutFarm(t, 3, testfarm.TagTTL(time.Hour))
 		offline := f.Nodes[2]
@@ -139,7 +139,7 @@ func TestPinExpiryRestoresUpstreamDigest(t *testing.T) {
 	})
 }
 
-func TestPinAlarmOnFailedPull(t *testing.T) {
+func TestPinnedImageRaisesAlarmIfPullFails(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.RolloutFarm(t, 1)
 		i := testfarm.PutImage(t, f, 1430, testfarm.Web, "stable", mib)
@@ -316,7 +316,7 @@ func TestWarmKeepsPrivateImagesPrivate(t *testing.T) {
 }
 
 // A private image that is already warm can be pinned while the upstream is unavailable (P15).
-func TestPinPrivateImageDuringOutage(t *testing.T) {
+func TestPinOfPrivateImageSucceedsDuringOutage(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.PrivateFarm(t, 3, true, nil)
 		f.SettleCatalog(f.Nodes...)
@@ -367,7 +367,8 @@ func TestPinToleratesHungServerDisk(t *testing.T) {
 			result, err := healthy.Admin().RunImageCommand(t.Context(), imageapi.SetPin,
 				imageapi.Request{Images: []string{testfarm.WebStable + "@" + image.Digest.String()}})
 			if err != nil || time.Since(start) > limit {
-				t.Errorf("pin %d = %v after %v; want success within %v", i+1, err, time.Since(start), limit)
+				t.Errorf("pin command %d returned error %v after %v; want success within %v",
+					i+1, err, time.Since(start), limit)
 			}
 			if len(result.Failed) != 1 || result.Failed[0].ID != frozen.ID() {
 				t.Errorf("pin %d failed on hosts %+v; want only the server with the hung disk", i+1, result.Failed)
@@ -612,8 +613,8 @@ func checkNotWarmed(t *testing.T, layers int, annotation string) {
 	}
 }
 
-// If a request does not accept indexes, upstreams return a single platform's manifest. An agent must not be able to use
-// this to change a tag's listed digest, because an operator might then pin that platform for all hosts.
+// An agent must not be able to make the image list show one platform's digest for a multi-platform tag, because an
+// operator might pin that digest for all hosts. Upstreams return such a digest if a request does not accept indexes.
 func TestAgentCannotNarrowTagToOnePlatform(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 1})
@@ -651,7 +652,7 @@ func TestAgentCannotNarrowTagToOnePlatform(t *testing.T) {
 		for _, c := range []imageapi.Command{imageapi.List, imageapi.Inspect} {
 			images := testfarm.RunImageCommand(t, f, c, testfarm.WebStable, imageapi.Request{}).Images
 			if len(images) != 1 || images[0].Name.Tag != "stable" || images[0].Name.Digest != index.Digest {
-				t.Errorf("%s = %+v; want the tag to resolve to index %s", c, images, index.Digest)
+				t.Errorf("%s command returned images %+v; want the tag to resolve to index %s", c, images, index.Digest)
 			}
 		}
 	})
@@ -659,7 +660,7 @@ func TestAgentCannotNarrowTagToOnePlatform(t *testing.T) {
 
 // A failed range request for a pinned image raises an alarm. Engines send range requests when they resume a download
 // or read a layer in chunks.
-func TestPinAlarmOnFailedRangeRequest(t *testing.T) {
+func TestPinnedImageRaisesAlarmIfRangeRequestFails(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.RolloutFarm(t, 1)
 		i := testfarm.PutImage(t, f, 7720, testfarm.Web, "stable", 3*mib)

@@ -20,7 +20,7 @@ import (
 	"github.com/pullonce/pullonce/test/testfarm"
 )
 
-func TestRetentionIsForwardedToLeader(t *testing.T) {
+func TestGarbageCollectionOnFollowerAppliesRetention(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.RolloutFarm(t, 3, func(_ int, c *node.Config) {
 			all, err := auth.ParsePattern("*")
@@ -55,7 +55,8 @@ func TestRetentionIsForwardedToLeader(t *testing.T) {
 	})
 }
 
-// firstSwarmEvent subscribes to an image's dashboard events on n's admin socket and returns the first swarm event.
+// firstSwarmEvent subscribes to the dashboard events on n's admin socket, and returns the first report of each host's
+// download progress for the named image.
 func firstSwarmEvent(t *testing.T, n *testfarm.Node, name string) (swarm imageapi.Swarm) {
 	t.Helper()
 	client := &http.Client{Timeout: time.Minute, Transport: &http.Transport{
@@ -99,7 +100,7 @@ func TestDashboardShowsProgressOnAllHosts(t *testing.T) {
 
 		swarm := firstSwarmEvent(t, server, "docker.io/"+testfarm.WebStable+"@"+i.Digest.String())
 		if len(swarm.Hosts) != 3 || len(swarm.Layers) != 3 {
-			t.Fatalf("swarm = %+v; want 3 hosts and 3 blobs (the config and 2 layers)", swarm)
+			t.Fatalf("progress report = %+v; want 3 hosts and 3 blobs (the config and 2 layers)", swarm)
 		}
 
 		want := map[string]int64{server.ID(): size, puller.ID(): size, idle.ID(): 0}
@@ -109,7 +110,7 @@ func TestDashboardShowsProgressOnAllHosts(t *testing.T) {
 				stored += layer.Bytes
 			}
 			if h.Error != "" || len(h.Layers) != 3 || stored != want[h.ID] {
-				t.Errorf("host = %+v; want 3 layers with %d bytes", h, want[h.ID])
+				t.Errorf("host's progress = %+v; want 3 blobs with %d bytes stored in total", h, want[h.ID])
 			}
 			if h.ID == puller.ID() && (h.FromPeers[server.ID()] < 2*mib || h.FromUpstream != 0) {
 				t.Errorf("pulling agent's progress = %+v; want data from server %s and none from the upstream",

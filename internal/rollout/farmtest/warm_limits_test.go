@@ -43,7 +43,7 @@ func TestOnPushWarmupLifetime(t *testing.T) {
 	})
 }
 
-// A compromised agent that fails the initial image check cannot prevent a warm-up job that selects only other hosts.
+// A compromised agent can make a warm-up of all hosts fail, but cannot prevent one that selects only other hosts.
 func TestWarmIgnoresUnselectedHosts(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		a := testfarm.CompromiseAgent(t)
@@ -60,7 +60,7 @@ func TestWarmIgnoresUnselectedHosts(t *testing.T) {
 	})
 }
 
-func TestOnPushLeavesCacheSpaceForOperator(t *testing.T) {
+func TestOnPushLeavesCacheSpaceForManualWarmups(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		all, _ := auth.ParsePattern("*")
 		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 1, Change: func(i int, c *node.Config) {

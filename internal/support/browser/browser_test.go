@@ -36,7 +36,7 @@ func TestIsCrossOrigin(t *testing.T) {
 	}
 }
 
-func TestHidesOriginDetectsBrowsers(t *testing.T) {
+func TestHidesOriginDetectsBrowserWithoutOriginHeaders(t *testing.T) {
 	const firefox = "Mozilla/5.0 (X11; Linux x86_64; rv:140.0) Gecko/20100101 Firefox/140.0"
 	for _, c := range []struct {
 		agent, header string

@@ -47,6 +47,6 @@ func TestSumTreatsPipeAsMissingFile(t *testing.T) {
 		t.Fatal(err)
 	}
 	if got := filesum.Of(pipe); got != missing {
-		t.Errorf("Of(pipe) = %x; want %x", got, missing)
+		t.Errorf("checksum of a named pipe = %x; want %x, as for a missing file", got, missing)
 	}
 }

@@ -27,7 +27,7 @@ func TestSleepUntilElapsedOrCancelled(t *testing.T) {
 		} {
 			start := time.Now()
 			if err := sleep.For(ctx, c.d); !errors.Is(err, c.want) || time.Since(start) != c.took {
-				t.Errorf("For(%v) = %v after %v; want %v after %v", c.d, err, time.Since(start), c.want, c.took)
+				t.Errorf("sleep.For(%v) = %v after %v; want %v after %v", c.d, err, time.Since(start), c.want, c.took)
 			}
 		}
 	})

@@ -5,7 +5,7 @@ import (
 	"testing"
 )
 
-func TestChoosePrefersLinkerVersion(t *testing.T) {
+func TestVersionFromLinkerOverridesBuildInfo(t *testing.T) {
 	recorded := &debug.BuildInfo{Main: debug.Module{Version: "v0.3.1-0.20260102030405-0123456789ab+dirty"}}
 	for _, row := range []struct {
 		release string
@@ -20,7 +20,8 @@ func TestChoosePrefersLinkerVersion(t *testing.T) {
 		{"", nil, "devel"},
 	} {
 		if got := choose(row.release, row.info); got != row.want {
-			t.Errorf("choose(%q, %v) = %q; want %q", row.release, row.info, got, row.want)
+			t.Errorf("version for linker value %q and build info %v = %q; want %q",
+				row.release, row.info, got, row.want)
 		}
 	}
 }
