@@ -17,14 +17,15 @@ func routeRegistration(tb testing.TB, size int) (route func(), farm *fixedMember
 	return func() { mgr.redirectTarget(d, oci.Repository{}, q) }, farm
 }
 
-// Routing a registration request takes only a few member lookups, even in a large farm (P14).
-func TestRegistrationDoesNotScanMembers(t *testing.T) {
+// When a peer registers to download a blob, finding the node that should handle the request takes only a few member
+// lookups, even in a large farm (P14).
+func TestRegistrationIsRoutedWithoutScanningAllMembers(t *testing.T) {
 	route, farm := routeRegistration(t, 200)
 	route()
 
 	farm.lookups = 0
 	if route(); farm.lookups > 5 {
-		t.Errorf("redirectTarget() looked up %d of 200 members; want at most 5", farm.lookups)
+		t.Errorf("routing one registration request looked up %d of 200 members; want at most 5", farm.lookups)
 	}
 }
 

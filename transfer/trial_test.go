@@ -10,9 +10,10 @@ import (
 	"github.com/pullonce/pullonce/transfer/search"
 )
 
-// An overloaded host may itself be the bottleneck, so it must not start a trial (a speculative upstream download) just
-// because the download rate is low (P1). Farm tests cannot cover this, because virtual timers never fire late.
-func TestTrialSkippedOnOverloadedHost(t *testing.T) {
+// A host with an overloaded CPU or disk must not switch to the upstream just because a peer seems slow, since the host
+// itself may be the bottleneck (P1). It may still try the upstream if the peer's download has stalled completely. This
+// is a unit test because the farm tests use virtual time, in which CPU overload cannot occur.
+func TestOverloadedHostDoesNotBlamePeerForSlowDownload(t *testing.T) {
 	for name, c := range map[string]struct {
 		pause    time.Duration // simulated scheduling delay of the local process
 		diskRate int64
@@ -35,7 +36,7 @@ func TestTrialSkippedOnOverloadedHost(t *testing.T) {
 
 				delay := search.Delay{Node: "n1", Rate: float64(c.rootRate), InDownload: true}
 				if got := s.confirmDelay(t.Context(), delay); got != c.want {
-					t.Errorf("confirmDelay() = %v; want %v", got, c.want)
+					t.Errorf("host attributed the slow download to its peer: got %v; want %v", got, c.want)
 				}
 			})
 		})

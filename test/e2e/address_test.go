@@ -16,20 +16,20 @@ import (
 	"github.com/pullonce/pullonce/test/process"
 )
 
-// A node without a configured address advertises the source address of its route to the farm, and updates it when it
-// changes. Each host lists docker0's address first and has no default route. The first host has no join address.
-func TestAdvertisedAddressFollowsRouteToFarm(t *testing.T) {
+// A node without a configured address must advertise the IP address from which it reaches the other nodes, even after
+// that address changes. To rule out a correct guess, each host lists docker0's address first and has no default route.
+func TestNodeDetectsAddressToAdvertise(t *testing.T) {
 	t.Parallel()
 	w := newWorld(t)
 	hosts := w.hosts(t, "h", 2)
 
 	nodes := make([]*netfarm.Node, len(hosts))
 	for i, h := range hosts {
-		// Addresses are listed in interface order. Put docker0's address on lo, the only interface before eth0.
+		// Assign docker0's usual address to lo, so that the node finds it before the address of eth0.
 		w.ip(t, h, "addr add 172.17.0.1/16 dev lo")
 		spec := netfarm.NodeSpec{Program: w.programs.p2pd, FindsAddress: true}
 		if i > 0 {
-			// The first join address simulates a service address.
+			// Put a misleading join address first. Like a Kubernetes Service IP, it is not routed through eth0.
 			spec.Seeds = hosts[:1]
 			spec.Env = []string{"P2PD_JOIN=172.17.0.1,seed.example"}
 		}
@@ -69,7 +69,7 @@ func (w *world) awaitAddresses(t *testing.T, nodes []*netfarm.Node, want map[str
 
 			for _, m := range s.Members {
 				if m.PeerAddr != want[m.Name]+":5947" || m.GossipAddr != want[m.Name]+":5946" {
-					return fmt.Errorf("%s advertises %s and %s; want %s",
+					return fmt.Errorf("member %s advertises peer address %s and gossip address %s; want IP %s",
 						m.Name, m.PeerAddr, m.GossipAddr, want[m.Name])
 				}
 			}

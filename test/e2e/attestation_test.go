@@ -44,7 +44,7 @@ func (w *world) attestedImage(
 }
 
 // Docker 29 must be able to pull warmed, cached and imported images with attestations while the upstream is down.
-func TestOutageDocker29PullsAttestedImages(t *testing.T) {
+func TestOutageDocker29PullsImagesWithAttestations(t *testing.T) {
 	t.Parallel()
 	docker29 := systemtest.Tool("docker-29")
 	w := newWorld(t, docker29+"/dockerd")

@@ -12,8 +12,9 @@ import (
 	"github.com/pullonce/pullonce/test/netfarm"
 )
 
-// checkBlock blocks an image that is still available on Docker Hub and tests the engine settings in docs/blocking.md.
-// containerd must be running only on the first host, and standard must be its client with the standard mirror settings.
+// checkBlock blocks an image in the farm and checks that engines configured as in docs/blocking.md cannot pull it.
+// Engines with default mirror settings fall back to Docker Hub instead. The standard argument must be such a client for
+// containerd on the first host, and the second host must not be running containerd yet.
 func (w *world) checkBlock(t *testing.T, hosts []*netfarm.Host, standard client) {
 	t.Helper()
 	const (

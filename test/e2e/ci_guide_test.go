@@ -30,8 +30,8 @@ type ciHost struct {
 	runner *netfarm.Host // CI runner, which does not run a node
 }
 
-// This test runs every code block in docs/ci.md, except the blocks that the page marks as untested.
-func TestCIGuideExamples(t *testing.T) {
+// Every code example in docs/ci.md must work, unless the page marks it as untested.
+func TestCIGuideExamplesWork(t *testing.T) {
 	systemtest.OnlyLong(t, "TestContainerPortAllowsOnlyLocalClients covers the container port")
 	t.Parallel()
 	c := newCIHost(t)
@@ -91,9 +91,10 @@ hosted: {min_free: 1MiB, anonymous_writes: true}
 esac`, c.docker.PID()))
 	c.program("install", `PATH=$REAL exec install "$@"`)
 
-	// The mock docker:dind image contains no binaries, so mount them from this machine. Use a custom network, which is
-	// the harder case because the inner Docker may then reuse docker0's subnet. Set the cgroup parent for buildx, which
-	// would otherwise start its container outside the host's cgroup.
+	// Wrap the docker command to adapt the examples to the test environment:
+	//   - Mount this machine's binaries, because the mock docker:dind image contains none.
+	//   - Use a custom network, to cover the case in which the inner Docker reuses the subnet of docker0.
+	//   - Set the cgroup parent, so that buildx starts its container inside the host's cgroup.
 	c.program("docker", fmt.Sprintf(`case $* in
 run*) shift; set -- run --network jobs -v /usr:/usr:ro -v %s:/opt:ro "$@" ;;
 "buildx create"*) set -- "$@" --driver-opt cgroup-parent=%s ;;
@@ -193,21 +194,21 @@ func (c *ciHost) buildTwice(config, create, build string) {
 	needs.Program(c.t, filepath.Join(programs, "buildkitd"))
 	needs.Program(c.t, buildx)
 
-	// The Dockerfile has no RUN instruction, so BuildKit only checks that runc exists.
+	// Use a fake runc. BuildKit requires the file but never runs it, because the Dockerfile has no RUN instruction.
 	c.publish("moby/buildkit", "buildx-stable-1", "mkdir tmp bin; cp "+programs+"/* bin; ln -s buildctl bin/runc",
 		"buildkitd")
 	c.write("buildkitd.toml", config)
 	c.run("PATH=$REAL; mkdir -p app .docker/cli-plugins; cp farm-ca.crt app; ln -s " + buildx + " .docker/cli-plugins")
 	c.write("app/Dockerfile", "FROM alpine:3\nCOPY Dockerfile /\n")
 	c.run(create)
-	// The host has no DNS server.
+	// Add farm.internal to the builder container's /etc/hosts, because the host has no DNS server.
 	c.run(`echo 172.17.0.1 farm.internal >>"$(docker inspect --format '{{.HostsPath}}' $(docker ps --quiet))"`)
 
 	build = "cd app; FARM_PASSWORD=" + ciPassword + "\n" + build
 	c.run(build, `COPY Dockerfile /\n#\d+ DONE`)
 
 	c.run("docker buildx prune --all --force; docker rmi app")
-	// BuildKit does not print CACHED if it has already started downloading the step's layers.
+	// Accept a digest in place of CACHED, which BuildKit omits if it has already started downloading the cached layers.
 	c.run(build, `importing cache manifest from 172.17.0.1:5020`, `COPY Dockerfile /\n#\d+ (CACHED|sha256:)`)
 	c.run("docker buildx rm")
 }

@@ -61,8 +61,8 @@ type client struct {
 	zstd bool
 }
 
-// All clients pull the same images from two registries, although they use different conventions to identify the
-// registry to a mirror. Each blob must be downloaded from its upstream only once.
+// Each blob must be downloaded from its upstream only once when containerd, podman, buildah, skopeo and crane pull the
+// same images, even though these clients pass the registry name to a mirror in different ways.
 func TestClientsShareOneUpstreamDownload(t *testing.T) {
 	t.Parallel()
 	w := newWorld(t, "containerd", "ctr", "podman", "skopeo", "buildah", "dockerd", "docker")
@@ -100,7 +100,7 @@ func (w *world) checkPull(t *testing.T, c client, name string, image *images.Ima
 	w.within(t, pullTime, c.name+": pull "+name, func(ctx context.Context) error {
 		got, err := c.pull(ctx, name)
 		if err == nil && got != image.Config.Digest.Hex() && got != image.Digest.String() {
-			t.Errorf("%s: pull of %s = %s; want config digest %s or manifest digest %s",
+			t.Errorf("client %s pulled %s and reported ID %s; want config digest %s or manifest digest %s",
 				c.name, name, got, image.Config.Digest, image.Digest)
 		}
 		return err

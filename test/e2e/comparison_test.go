@@ -15,7 +15,7 @@ import (
 
 // skopeo must get the same result through the farm as it gets directly from a faulty registry, even if the farm has
 // already cached a version of the image (P16).
-func TestSkopeoResultMatchesDirectPull(t *testing.T) {
+func TestSkopeoGetsSameResultWithAndWithoutFarm(t *testing.T) {
 	systemtest.OnlyLong(t, "a virtual-time test compares farm pulls with direct pulls")
 	t.Parallel()
 	w := newWorld(t, "podman", "skopeo")
@@ -57,7 +57,7 @@ func TestSkopeoResultMatchesDirectPull(t *testing.T) {
 		got, err := withFarm.pull(w.ctx, "docker.io/"+repo+":1")
 		want, wantErr := withoutFarm.pull(w.ctx, "docker.io/"+repo+":1")
 		if got != want || (wantErr == nil) != c.wantOK {
-			t.Errorf("%s: farm pull = %q, %v; direct pull = %q, %v; want identical results with success = %t",
+			t.Errorf("fault %s: pull through the farm = %q, %v; direct pull = %q, %v; want equal results (success: %t)",
 				c.name, got, err, want, wantErr, c.wantOK)
 		}
 

@@ -15,8 +15,8 @@ import (
 	"github.com/pullonce/pullonce/test/process"
 )
 
-// The container port accepts connections only from the host and its containers. The node must detect interface changes,
-// because it starts before the container interfaces exist and each case replaces the previous case's interfaces.
+// The port set by registry.container_port serves only the host and its containers. This includes containers whose
+// network interfaces are created or replaced after the node has started.
 func TestContainerPortAllowsOnlyLocalClients(t *testing.T) {
 	t.Parallel()
 	w := newWorld(t)
@@ -39,14 +39,14 @@ func TestContainerPortAllowsOnlyLocalClients(t *testing.T) {
 		}))
 		defer conn.Close()
 
-		// The node may have closed the connection.
+		// Ignore I/O errors, because the node closes connections from clients that it rejects.
 		_, _ = fmt.Fprintf(conn, "GET /v2/ HTTP/1.0\r\nHost: %s\r\n\r\n", address)
 		response, _ := io.ReadAll(conn)
 		if wantResponse && !bytes.HasPrefix(response, []byte("HTTP/1.0 200")) {
-			t.Errorf("%s: GET /v2/ = %q; want status 200", what, response)
+			t.Errorf("GET /v2/ from %s returned %q; want status 200", what, response)
 		}
 		if !wantResponse && len(response) > 0 {
-			t.Errorf("%s: GET /v2/ = %q; want no response", what, response)
+			t.Errorf("GET /v2/ from %s returned %q; want no response", what, response)
 		}
 	}
 
@@ -81,7 +81,7 @@ func TestContainerPortAllowsOnlyLocalClients(t *testing.T) {
 		ip(host, "link delete port; link delete "+c.bridge)
 	}
 
-	// In an Amazon VPC, pods get their addresses from the host's subnet.
+	// Pods must be allowed even if their addresses are in the host's own subnet, as they are in an Amazon VPC.
 	for _, link := range []string{"veth0123abcd", "cali0123456789a", "eni0123456789a"} {
 		must(t, host.Attach(w.ctx, link, client))
 		ip(host, "route add 10.77.0.250 dev "+link)

@@ -77,7 +77,7 @@ func TestDockerHostsShareOneUpstreamDownload(t *testing.T) {
 	t.Run("status totals", func(t *testing.T) {
 		status := w.status(t, hosts[0])
 		if status.Totals.Answered != len(hosts) || !status.Ring.Agree {
-			t.Errorf("p2pctl status: Totals.Answered = %d, Ring.Agree = %t; want %d, true",
+			t.Errorf("p2pctl status: %d nodes responded (hash rings agree: %t); want %d nodes with the same ring",
 				status.Totals.Answered, status.Ring.Agree, len(hosts))
 		}
 
@@ -117,7 +117,7 @@ func pullOnAll(t *testing.T, w *world, docker []*netfarm.Docker, name string, im
 
 	for i, d := range docker {
 		if id, err := d.ImageID(w.ctx, name); err != nil || id != image.Config.Digest.String() {
-			t.Errorf("host %d: ImageID() = %q, %v; want %s", i+1, id, err, image.Config.Digest)
+			t.Errorf("image ID on host %d after the pull = %q, %v; want %s", i+1, id, err, image.Config.Digest)
 		}
 	}
 }

@@ -31,16 +31,15 @@ import (
 const (
 	// durableCopies is the guaranteed number of replicas. The farm tolerates losing durableCopies-1 nodes at a time.
 	durableCopies = 3
-	// Nodes are killed in rounds of about 5 seconds. A cycle consists of blackoutEvery rounds, the last of which kills
-	// all nodes. The test adds rounds until durablePushes pushes per cycle have succeeded.
+	// The test kills nodes in rounds of about 5 seconds, and kills all nodes once every blackoutEvery rounds. For each
+	// planned full outage, at least durablePushes pushes must succeed before the test stops.
 	blackoutEvery  = 6
 	durablePushes  = 10
 	durableTimeout = 15 * time.Minute
 )
 
-// This test pushes images while random nodes are killed (P5). Most rounds kill fewer nodes than there are replicas, but
-// some kill all nodes. Afterwards, every image whose push returned 201 must still be tagged and fully replicated, and
-// dockerd must be able to pull it.
+// An image whose push returned 201 must remain tagged, fully replicated and pullable after node crashes (P5). The test
+// pushes images while it repeatedly kills one or two random nodes, and occasionally all nodes.
 func TestAcknowledgedPushesSurviveCrashes(t *testing.T) {
 	systemtest.OnlyLong(t, "test/randomday covers pushes during host crashes")
 	t.Parallel()
@@ -268,7 +267,7 @@ func (k *killedFarm) checkTag(t *testing.T, p pushedImage) {
 	header, err := k.do(k.ctx, h, http.MethodHead, "http://127.0.0.1:5000/v2/farm.internal/"+repo+"/manifests/"+tag, "",
 		nil, http.StatusOK)
 	if err != nil {
-		t.Errorf("resolve pushed tag: %v", err)
+		t.Errorf("failed to resolve a tag that was pushed successfully: %v", err)
 	} else if got := header.Get("Docker-Content-Digest"); got != p.image.Digest.String() {
 		t.Errorf("tag %s resolves to %s; want %s", p.name, got, p.image.Digest)
 	}

@@ -96,7 +96,8 @@ func (f *engineFarm) startP2pengine(h *engineHost, wrapper ...string) (err error
 	return err
 }
 
-// dockerHost returns a starter that runs Docker from the programs directory, or from PATH if programs is empty.
+// dockerHost returns an engineStarter for Docker. It uses the binaries in the directory programs, or in PATH if
+// programs is empty.
 func dockerHost(programs string, config map[string]any) engineStarter {
 	return func(ctx context.Context, h *engineHost) error {
 		h.UsePrograms(programs)
@@ -144,8 +145,8 @@ func (h *engineHost) useCLI(
 	h.listImages = func() (string, error) { return cli(ctx, "images", "--digests") }
 }
 
-// containerdHost returns a starter that runs containerd from the programs directory, or from PATH if programs is empty.
-// It passes hosts to netfarm.Host.StartCRI.
+// containerdHost returns an engineStarter for containerd. It uses the binaries in the directory programs, or in PATH if
+// programs is empty. The hosts argument maps each registry name to the contents of its hosts.toml file.
 func containerdHost(programs string, hosts map[string]string) engineStarter {
 	return func(ctx context.Context, h *engineHost) error {
 		h.UsePrograms(programs)
@@ -311,7 +312,7 @@ echo 'rules: [{match: "*", who: alice, allow: read}]' >permissions.yaml
 	})))
 }
 
-// checkDenied checks that a client without p2pengine's access grant cannot read an image that the engine just pulled.
+// checkDenied checks that a client cannot read a private image anonymously or by guessing p2pengine's password.
 func (f *engineFarm) checkDenied(repo string, image *images.Image) {
 	for _, address := range []string{"127.0.0.1:5000", "p2pengine:guess@127.0.0.1:05000"} {
 		for _, path := range []string{
@@ -322,7 +323,7 @@ func (f *engineFarm) checkDenied(repo string, image *images.Image) {
 			f.must(err)
 			_ = r.Body.Close()
 			if r.StatusCode == http.StatusOK {
-				f.t.Errorf("GET %s without a valid grant = 200; want an error status", url)
+				f.t.Errorf("GET %s without valid credentials returned status 200; want an error status", url)
 			}
 		}
 	}
@@ -347,14 +348,16 @@ func (f *engineFarm) checkLowDiskSpace(name string) {
 	}))
 
 	if list, err := h.listImages(); err != nil || strings.Contains(list, "team/large") {
-		f.t.Errorf("listImages() with low disk space: error %v, output:\n%s\nwant no team/large image", err, list)
+		f.t.Errorf("listing images after warming a full disk: error %v, output:\n%s\nwant no team/large", err, list)
 	}
 }
 
-// checkNoLeaks checks that the engine has none of p2pengine's temporary image names and that no log contains a grant.
+// checkNoLeaks checks that p2pengine left no temporary image names in the engine, and that no log file contains an
+// access grant (the secret with which the engine pulls a private image).
 func (f *engineFarm) checkNoLeaks(h *engineHost) {
 	if list, err := h.listImages(); err != nil || strings.Contains(list, ":05000") {
-		f.t.Errorf("listImages() on %s: error %v, output:\n%s\nwant no names containing :05000", h.Name(), err, list)
+		f.t.Errorf("listing images on %s: error %v, output:\n%s\nwant no temporary names (with port 05000)",
+			h.Name(), err, list)
 	}
 
 	admin, err := h.Admin()

@@ -211,7 +211,7 @@ func (w *world) unmirroredWarning(t *testing.T, h *netfarm.Host) string {
 
 // When containerd uses the node as the mirror for every registry, each pull must either go through the farm or cause a
 // status warning that the registry is not mirrored.
-func TestContainerdPullsAreMirroredOrReported(t *testing.T) {
+func TestContainerdPullUsesFarmOrCausesWarning(t *testing.T) {
 	t.Parallel()
 	w := newWorld(t, "containerd", "ctr", containerd2+"/containerd")
 	cloud := w.upstream(t, "cloud", hub.Config{

@@ -56,7 +56,7 @@ func TestSetupDoesNotBypassExistingMirror(t *testing.T) {
 	s.awaitServed()
 }
 
-func TestSetupRejectsDockerdMirrorFlag(t *testing.T) {
+func TestSetupFailsIfDockerdHasMirrorFlag(t *testing.T) {
 	t.Parallel()
 	w := newWorld(t, "dockerd", "docker")
 	s := newShell(t, w, w.hosts(t, "h", 1)[0], "docker")
@@ -73,9 +73,9 @@ func TestSetupRejectsDockerdMirrorFlag(t *testing.T) {
 	s.run("p2pctl setup docker --undo --reload-timeout 1s; cat"+file, `^{ "debug": true}$`)
 }
 
-// If one mirror serves all registries, the setting that setup suggests must not change which image a name refers to
-// (P16).
-func TestSetupKeepsMultiRegistryMirror(t *testing.T) {
+// Image names must resolve to the same images after p2pctl setup as before (P16). In this test, containerd already uses
+// one mirror for all registries, and the node uses the upstream settings that p2pctl setup suggests for that mirror.
+func TestSetupKeepsMirrorSharedByAllRegistries(t *testing.T) {
 	t.Parallel()
 	w := newWorld(t, "containerd")
 	hosts := w.hosts(t, "h", 1)

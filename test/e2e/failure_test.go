@@ -41,7 +41,7 @@ func TestEnginesFallBackOnUpstreamFailure(t *testing.T) {
 	}{
 		{"timeout", hub.Fault{Do: hub.Hang}},
 		{"connection reset", hub.Fault{Do: hub.Down}},
-		// podman makes five attempts and waits for the Retry-After interval between them.
+		// Keep Retry-After short, because podman waits that long between each of its five attempts.
 		{"rate limit", hub.Fault{
 			Kind:   hub.Manifest,
 			Do:     hub.Status,
@@ -176,7 +176,7 @@ func TestPodmanPullWaitsForSlowFirstByte(t *testing.T) {
 		t.Error("upstream delayed 0 requests; want at least 1")
 	}
 	if got := w.hub.Stats().Blobs[layer.Digest.String()]; got.Gets > 2 || got.Bytes != layer.Size {
-		// The node retries an unanswered request on a new connection, in case a NAT gateway dropped the old connection.
+		// Two requests are allowed, because the node retries an unanswered request on a new connection.
 		t.Errorf("upstream stats for the layer = %+v; want %d bytes in at most 2 requests", got, layer.Size)
 	}
 }

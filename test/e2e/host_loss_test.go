@@ -22,8 +22,8 @@ const (
 	maxHostLossRatio = 1.3
 )
 
-// One of four hosts, which usually owns some of the layers, crashes or is disconnected during a pull. The other hosts
-// must complete the pull without downloading data that they already have.
+// If one of four hosts crashes or is disconnected during a pull, the other hosts must complete the pull without
+// downloading the same data from the upstream again.
 func TestPullSurvivesHostLoss(t *testing.T) {
 	systemtest.OnlyLong(t, "transfer/farmtest covers unreachable layer owners")
 	t.Parallel()
@@ -73,7 +73,7 @@ func TestPullSurvivesHostLoss(t *testing.T) {
 			w.within(t, pullTime, "pull on the remaining hosts", func(context.Context) error { return group.Wait() })
 			for i, d := range docker[:last] {
 				if id, err := d.ImageID(w.ctx, "app:1"); err != nil || id != image.Config.Digest.String() {
-					t.Errorf("host %d: ImageID() = %q, %v; want %s", i+1, id, err, image.Config.Digest)
+					t.Errorf("image ID on surviving host %d = %q, %v; want %s", i+1, id, err, image.Config.Digest)
 				}
 			}
 

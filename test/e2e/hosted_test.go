@@ -31,7 +31,7 @@ prefix = "farm.internal"
 location = "127.0.0.1:5000/farm.internal"
 insecure = true
 `
-	// farmByName is sufficient if /etc/hosts maps farm.internal to the node and the node also listens on port 80.
+	// farmByName is the registries.conf entry for a host on which farm.internal resolves to a node on port 80.
 	farmByName = `
 [[registry]]
 location = "farm.internal"
@@ -51,8 +51,8 @@ type publisher struct {
 
 const nodePrefix = "127.0.0.1:5000/farm.internal"
 
-// Each client pushes an image, and the clients on the next host pull it. Under make test-long, the clients on all hosts
-// pull it.
+// An image that any client pushes must be pullable by every client on another host. By default, the test checks one
+// other host per image; make test-long checks all hosts.
 func TestPushedImagesAreAvailableOnOtherHosts(t *testing.T) {
 	t.Parallel()
 	w := newWorldWithTimeout(t, testsize.Pick(testLimit, 3*testLimit),

@@ -24,7 +24,8 @@ import (
 	"github.com/pullonce/pullonce/test/systemtest"
 )
 
-// roundPause returns a random delay between a host's rounds. The delay limits how many images a fast machine creates.
+// roundPause returns a random delay between rounds of pulls and pushes, so that a fast machine does not create too many
+// images.
 func roundPause() time.Duration {
 	if *strictClients {
 		return rand.N(200 * time.Millisecond)
@@ -39,7 +40,8 @@ type engine struct {
 	importImage func(ctx context.Context, name string, image *images.Image) error
 }
 
-// importWith returns an importImage function that writes an image archive and calls cli with args and the archive path.
+// importWith returns a function that loads an image into an engine. The function writes the image to an archive and
+// runs cli with args followed by the archive's path.
 func importWith(
 	h *netfarm.Host, cli func(context.Context, ...string) (string, error), args ...string,
 ) func(context.Context, string, *images.Image) error {
@@ -224,7 +226,7 @@ func (l *load) counts() string {
 	return fmt.Sprintf("upstream pulls %v | hosted pulls %v | pushes %v", l.upstreamPulls, l.hostedPulls, l.triedPushes)
 }
 
-// round runs one round of pulls and pushes. It returns an error only if it cannot prepare an image.
+// round runs one round of pulls and pushes. It returns an error only if it cannot create or import a test image.
 func (l *load) round(ctx context.Context, w *worker) (err error) {
 	pull := func(c *tally, name string, image *images.Image) {
 		l.try(ctx, w, c, func(ctx context.Context) error { return w.engine.pull(ctx, name, image.Config.Digest.Hex()) })
@@ -294,8 +296,8 @@ func lastWarnings(log string) string {
 	return strings.Join(lines[max(0, len(lines)-3):], "")
 }
 
-// upstreamImageAfter returns the newest upstream image, first publishing a new image if the newest equals last. As a
-// result, all hosts pull the same images at about the same time.
+// upstreamImageAfter returns the next upstream image for a host whose previous pull was the image last. It publishes a
+// new image only if last is the newest, so that all hosts pull the same images at about the same time.
 func (l *load) upstreamImageAfter(last *images.Image) (*images.Image, error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -303,7 +305,7 @@ func (l *load) upstreamImageAfter(last *images.Image) (*images.Image, error) {
 		return l.upstreamImage, nil
 	}
 
-	image, err := l.newImage(images.GzipStored, 3*mib/2) // the layer spans two pieces
+	image, err := l.newImage(images.GzipStored, 3*mib/2) // large enough to be transferred in two pieces
 	if err != nil {
 		return nil, err
 	}
@@ -314,7 +316,7 @@ func (l *load) upstreamImageAfter(last *images.Image) (*images.Image, error) {
 // importImage loads a new image into h's engine and names it for a push to the farm. Its layer does not yet exist in
 // the farm or the upstream.
 func (l *load) importImage(ctx context.Context, h *managedHost) (pushedImage, error) {
-	// About half of the layers are large enough to be transferred by a swarm.
+	// Vary the size, so that about half of the layers are large enough for piece-by-piece transfer between peers.
 	image, err := l.newImage(images.Plain, 2048+rand.Int64N(mib/2))
 	if err != nil {
 		return pushedImage{}, err

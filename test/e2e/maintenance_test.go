@@ -49,9 +49,9 @@ var (
 	numContainerds = testsize.Pick(1, 2)
 )
 
-// This test upgrades, downgrades, kills, removes and reinstalls hosts while all running hosts pull and push images
-// (P3, P5, P8). Every pull must succeed. A push may fail only while a killed host is still a member. Afterwards,
-// dockerd must be able to pull every image that was pushed successfully.
+// Pulls must always succeed while hosts are upgraded, downgraded, killed, removed and reinstalled (P3, P5, P8). Pushes
+// may fail only between the crash of a host and its removal from the farm. Afterwards, dockerd must be able to pull
+// every image that was pushed successfully.
 func TestMaintenanceUnderLoad(t *testing.T) {
 	systemtest.OnlyLong(t, "test/randomday covers pulls and pushes during host failures")
 	t.Parallel()
@@ -83,7 +83,7 @@ func TestMaintenanceUnderLoad(t *testing.T) {
 	f.phase("reinstall the leader "+reinstalled.Name(), noFailures, func() { f.reinstall(reinstalled) })
 
 	f.load.stop(f.running...)
-	if *strictClients { // strict clients push too many images to verify with dockerd
+	if *strictClients { // with -strict, there are too many pushed images to verify with dockerd
 		for _, p := range f.load.pushes {
 			f.must(reinstalled.engine.pull(f.ctx, "farm.internal/"+p.name, p.image.Config.Digest.Hex()))
 		}
@@ -228,7 +228,8 @@ func (f *managedFarm) checkPinAndUser() {
 		status, err := h.node.Status(f.ctx)
 		f.must(err)
 		if len(status.Pins)+status.HiddenPins != 1 {
-			f.t.Errorf("%s: pins = %v plus %d hidden; want 1 in total", h.Name(), status.Pins, status.HiddenPins)
+			f.t.Errorf("status on %s lists pins %v and hides %d more; want 1 pin in total",
+				h.Name(), status.Pins, status.HiddenPins)
 		}
 	}
 

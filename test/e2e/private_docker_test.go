@@ -98,9 +98,9 @@ func (f *privateFarm) checkDockerDenied(
 	}
 }
 
-// By default, the node sends no authentication challenge, so dockerd sends it no credentials and pulls private images
-// from Docker Hub. The node must serve only public images, even though the farm's credentials allow more.
-func TestPrivateDockerPullBypassesFarmByDefault(t *testing.T) {
+// By default, dockerd pulls private images directly from Docker Hub, because the node never asks it for credentials.
+// The node must serve it only public images, even if the farm's own Docker Hub account can read private images.
+func TestPrivateImageBypassesFarmByDefaultInDocker(t *testing.T) {
 	t.Parallel()
 	f := newPrivateFarm(t, 2, authConfig{credentials: true}, "dockerd", "docker")
 	docker := f.dockerds(t, f.hosts)
@@ -164,9 +164,9 @@ func TestPrivateDockerPullBypassesFarmByDefault(t *testing.T) {
 	}
 }
 
-// With the containerd image store, Docker can report the mirror's error instead of Docker Hub's. A user error, such as
-// a misspelled image name, must not look like a node failure.
-func TestDocker29ErrorsMatchDirectPull(t *testing.T) {
+// Docker must report the same error with and without the mirror for a user's mistake, such as a misspelled image name.
+// This needs a test because, with the containerd image store, Docker can show the mirror's error to the user.
+func TestDocker29ReportsSameErrorsWithAndWithoutFarm(t *testing.T) {
 	t.Parallel()
 	docker29 := systemtest.Tool("docker-29")
 	f := newPrivateFarm(t, 1, authConfig{}, docker29+"/dockerd")
@@ -215,7 +215,7 @@ func TestDocker29ErrorsMatchDirectPull(t *testing.T) {
 
 // With mirror_auth set to bearer, authorized users pull private images through the farm. The node receives only tokens,
 // never passwords.
-func TestPrivateDockerPullUsesFarmWithBearerAuth(t *testing.T) {
+func TestPrivateImageUsesFarmInDockerWithBearerAuth(t *testing.T) {
 	t.Parallel()
 	settings := []authConfig{{bearer: true, credentials: true}}
 	if testsize.Long() {
@@ -285,7 +285,7 @@ func (f *privateFarm) checkChallenge(t *testing.T) {
 
 // With mirror_auth set to bearer, Docker gets the pinned digest of a private tag even after the tag changes on Docker
 // Hub. While the token service is down, Docker can still pull cached public images and hosted images.
-func TestBearerAuthHandlesPinsAndTokenOutage(t *testing.T) {
+func TestBearerAuthHonorsPinsAndSurvivesTokenOutage(t *testing.T) {
 	t.Parallel()
 	f := newPrivateFarm(t, 2, authConfig{credentials: true, bearer: true}, "dockerd", "docker", "containerd", "ctr")
 	awaitCatalog(t, f.running...)

@@ -19,7 +19,7 @@ import (
 // After the upstream revokes a permission, clients that fetch a token for each pull are denied immediately. If a client
 // sends a password, the node fetches a token on its behalf, so the client keeps access until both that token and
 // auth_ttl have expired.
-func TestPrivatePullDeniedAfterRevocation(t *testing.T) {
+func TestPrivateImageDeniedAfterAccessIsRevoked(t *testing.T) {
 	t.Parallel()
 	for _, p := range []authConfig{
 		{upstream: "auth_ttl: 1s, "}, {upstream: "auth_ttl: 1s, ", credentials: true, bearer: true},
@@ -71,7 +71,7 @@ func TestPrivatePullDeniedAfterRevocation(t *testing.T) {
 
 // While the upstream is down, a cached authorization remains valid for auth_stale_ttl. This helps clients that resend
 // the same credentials, as crane does with its password. Clients that need a new token for each pull are denied.
-func TestOutageCachedAuthExpiresAfterStaleTTL(t *testing.T) {
+func TestOutageHonorsCachedAuthorizationUntilExpiry(t *testing.T) {
 	systemtest.OnlyLong(t, "auth_stale_ttl can expire too early on a busy machine, and test/testfarm covers this case")
 	t.Parallel()
 	const stale = 20 * time.Second

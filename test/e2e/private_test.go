@@ -12,9 +12,9 @@ import (
 	"github.com/pullonce/pullonce/test/testsize"
 )
 
-// alice pulls a private image with each client on two hosts. If the client uses the farm, the image is downloaded only
-// once. bob and anonymous users must be denied both before and after the image is cached (P6).
-func TestPrivatePullRequiresUpstreamPermission(t *testing.T) {
+// Only users whom the upstream authorizes can pull a private image, whether or not the farm has cached it (P6). If they
+// pull it through the farm on two hosts, it is downloaded from the upstream only once.
+func TestPrivateImageRequiresUpstreamPermission(t *testing.T) {
 	t.Parallel()
 	settings := []authConfig{{credentials: true}, {bearer: true}}
 	if testsize.Long() {
@@ -81,15 +81,16 @@ func (f *privateFarm) checkTraffic(t *testing.T, c privateClient, image *images.
 	served := requests.forRepo(repo).bytesServed()
 	switch {
 	case c.usesFarm && served < image.UniqueBytes():
-		t.Errorf("%s: node served %d bytes to alice; want at least %d", c.name, served, image.UniqueBytes())
+		t.Errorf("alice's %s client received %d bytes from the node; want at least %d",
+			c.name, served, image.UniqueBytes())
 	case !c.usesFarm && served > 0:
 		t.Errorf("node served %d bytes to unauthenticated client %s; want 0", served, c.name)
 	}
 
 	if got := requests.countScheme("Basic") > 0; got != c.sendsPassword {
-		t.Errorf("%s: password sent to node = %t; want %t", c.name, got, c.sendsPassword)
+		t.Errorf("client %s sent a password to the node: got %t; want %t", c.name, got, c.sendsPassword)
 	}
 	if got := requests.countUser(alice.User) > 0; got != c.usesFarm {
-		t.Errorf("%s: alice's credentials sent to node = %t; want %t", c.name, got, c.usesFarm)
+		t.Errorf("client %s sent alice's credentials to the node: got %t; want %t", c.name, got, c.usesFarm)
 	}
 }

@@ -65,7 +65,7 @@ func TestPullsSucceedDuringNodeRestart(t *testing.T) {
 			t.Fatal(err)
 		}
 
-		// Pause the server, so that the restarted agent receives the queued request before the server's first response.
+		// Pause the server for a second, so that the restarted agent receives a pull before it has reached the server.
 		server.Signal(syscall.SIGSTOP)
 		time.AfterFunc(time.Second, func() { server.Signal(syscall.SIGCONT) })
 		if agent, err = host.StartNode(w.ctx, spec); err != nil {

@@ -96,7 +96,8 @@ func (r *guideRunner) wantContainers(image *images.Image) {
 	}
 }
 
-// runRolloutGuide runs the examples in docs/rollouts.md. It removes its containers and unpins the Docker Hub tag.
+// runRolloutGuide runs the examples in docs/rollouts.md on the given hosts. Before returning, it removes the examples'
+// containers and unpins team/web:stable.
 func (f *engineFarm) runRolloutGuide(web ...*engineHost) {
 	page := docpage.Read(f.t, "../../docs/rollouts.md")
 	r := f.newGuideRunner(web)

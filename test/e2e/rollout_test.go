@@ -16,9 +16,9 @@ const (
 	hubUpstream = "docker.io: {auth_realm: '" + tokenRealm + "'}"
 )
 
-// This test follows docs/rollouts.md with a private image for which no engine has credentials. Every container created
-// after the pin changes must run the pinned digest (P7), even while Docker Hub is down (P3). Each layer must be
-// downloaded from Docker Hub only once (P1).
+// After a rollout or rollback as described in docs/rollouts.md, every new container must run the pinned digest (P7),
+// even while Docker Hub is down (P3). Each layer must be downloaded from Docker Hub only once (P1). The test uses a
+// private image for which no engine has credentials.
 func TestRolloutAndRollbackUsePinnedDigest(t *testing.T) {
 	systemtest.OnlyLong(t, "TestWarmLoadsPrivateImagesIntoAllEngines covers warming, and the farm tests cover pins")
 	t.Parallel()

@@ -40,7 +40,7 @@ func (s *shell) startDocker(programs string) {
 	s.until("docker version")
 }
 
-func TestSetupDocker29KeepsRegistryCA(t *testing.T) {
+func TestSetupKeepsCustomCATrustedInDocker29(t *testing.T) {
 	t.Parallel()
 	programs := systemtest.Tool("docker-29")
 	w := newWorld(t, programs+"/dockerd")
@@ -90,8 +90,8 @@ func TestDoctorAcceptsRegistryAlias(t *testing.T) {
 }
 
 // If Docker uses the classic image store, setup creates a certs.d entry only for Docker Hub.
-func TestSetupClassicStoreMirrorsOnlyDockerHub(t *testing.T) {
-	systemtest.OnlyLong(t, "TestSetupDocker covers the classic image store with an older Docker version")
+func TestSetupMirrorsOnlyDockerHubWithClassicStore(t *testing.T) {
+	systemtest.OnlyLong(t, "TestSetupConfiguresAndRestoresDocker covers the classic image store")
 	t.Parallel()
 	s := newSetupShell(t, "docker", docker26+"/dockerd")
 	s.startDocker(docker26)
@@ -119,7 +119,7 @@ func TestSetupFailsIfContainerdIgnoresConfigPath(t *testing.T) {
 
 // p2pctl status warns about a host whose hosts.toml was overwritten by another program. The node and the setup command
 // run with the same arguments and environment as in the Helm chart.
-func TestStatusWarnsAboutOverwrittenHostsFile(t *testing.T) {
+func TestStatusWarnsIfMirrorConfigIsOverwritten(t *testing.T) {
 	t.Parallel()
 	w := newWorld(t)
 	hosts := w.hosts(t, "h", 1)
@@ -138,7 +138,8 @@ func TestStatusWarnsAboutOverwrittenHostsFile(t *testing.T) {
 	s.until(checkNoWarning)
 }
 
-// Debian builds Podman without sigstore verification, so this test checks only that Podman downloads the signature.
+// Podman must still download an image's sigstore signature after p2pctl setup. The test cannot check that Podman
+// verifies the signature, because Debian's build lacks that feature.
 func TestPodmanFetchesSignatureAfterSetup(t *testing.T) {
 	t.Parallel()
 	s := newPodmanShell(t)

@@ -128,7 +128,7 @@ func (s *shell) awaitServed() {
 	}
 }
 
-func TestSetupDocker(t *testing.T) {
+func TestSetupConfiguresAndRestoresDocker(t *testing.T) {
 	t.Parallel()
 	s := newSetupShell(t, "docker", "dockerd", "docker")
 	s.startDockerd(map[string]any{"max-concurrent-downloads": 4})
@@ -151,7 +151,7 @@ func TestSetupDocker(t *testing.T) {
 	s.run(docLines(t, "commands.md", "p2pctl setup")+
 		"\ncmp original"+file+"; docker info -f '{{.RegistryConfig.Mirrors}}'", `^\[\]$`)
 
-	// If daemon.json contains an unknown key, dockerd keeps running after a reload but ignores the file.
+	// Setup must restore daemon.json if dockerd ignores it on reload, which happens if it contains an unknown key.
 	s.run(`echo '{"colour": "red"}' >` + file + "; cp" + file + " original")
 	s.run("p2pctl setup docker --reload-timeout 1ms || echo exit $?; cmp original"+file,
 		"not in the engine's active configuration.*the original files were restored", "^exit 1$")
@@ -168,7 +168,7 @@ func newPodmanShell(t *testing.T) *shell {
 	return s
 }
 
-func TestSetupPodman(t *testing.T) {
+func TestSetupConfiguresAndRestoresPodman(t *testing.T) {
 	t.Parallel()
 	s := newPodmanShell(t)
 	s.run(`echo '{"default": [{"type": "insecureAcceptAnything"}]}' >/etc/containers/policy.json
@@ -187,7 +187,7 @@ printf '[[registry]]\nlocation = "docker.io"\n[[registry.mirror]]\nlocation = "o
 		`^• podman +corp.example: not mirrored.*\n.*add "corp.example": {} to upstreams`)
 }
 
-func TestSetupContainerd(t *testing.T) {
+func TestSetupConfiguresAndRestoresContainerd(t *testing.T) {
 	t.Parallel()
 	for name, programs := range map[string]string{"version 1.6": "", "version 2": containerd2} {
 		t.Run(name, func(t *testing.T) {

@@ -16,8 +16,8 @@ import (
 	"github.com/pullonce/pullonce/test/systemtest"
 )
 
-// If a layer's owner is limited to 5 Mbit/s, the other hosts download part of the layer from the upstream instead of
-// waiting for the owner (P3).
+// A slow host must not hold up other hosts (P3). If the host responsible for downloading a layer (its owner) is limited
+// to 5 Mbit/s, the other hosts download part of the layer from the upstream themselves.
 func TestPullBypassesSlowLayerOwner(t *testing.T) {
 	systemtest.OnlyLong(t, "transfer/farmtest covers slow layer owners")
 	t.Parallel()
@@ -60,7 +60,7 @@ func (w *world) nodeStatus(t *testing.T, h *netfarm.Host) adminapi.NodeStatus {
 	return s
 }
 
-// ownerOf returns the index of the host that owns a blob.
+// ownerOf returns the index of the host that is responsible for downloading blob from the upstream.
 func (w *world) ownerOf(t *testing.T, hosts []*netfarm.Host, blob fmt.Stringer) int {
 	t.Helper()
 	d, err := oci.ParseDigest(blob.String())

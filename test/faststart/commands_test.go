@@ -54,7 +54,7 @@ func (f *farm) testDockerCommands(t *testing.T) {
 		f.cri.checkText(t, "copy")
 		f.cri.checkMounted(t, 2)
 		if slices.Contains(f.cri.blobs(t), layer.Digest.String()) {
-			t.Error("CRI host downloaded the original layer; want only the unpacked layer")
+			t.Error("containerd downloaded the compressed layer; want only the version that the server unpacked")
 		}
 	})
 	t.Run("commit and push", func(t *testing.T) {
@@ -104,7 +104,7 @@ func (h *host) checkAdded(t *testing.T, want string) {
 	t.Helper()
 	h.checkText(t, "commands")
 	if got := h.probe(t, "cat", "/added"); got != want {
-		t.Errorf("/added = %q; want %q", got, want)
+		t.Errorf("file /added in the container contains %q; want %q", got, want)
 	}
 }
 
@@ -203,7 +203,7 @@ func (h *host) collectImages(t *testing.T) {
 	eventually(t, func() error {
 		dir, used, err := h.Containerd.ImageFS(t.Context())
 		if err == nil && (dir != h.SnapshotterDir() || used < layerBytes) {
-			return fmt.Errorf("ImageFS() = %d bytes in %s; want at least %d bytes in %s",
+			return fmt.Errorf("CRI reports that images use %d bytes in %s; want at least %d bytes in %s",
 				used, dir, layerBytes, h.SnapshotterDir())
 		}
 		return err

@@ -32,7 +32,7 @@ func (f *farm) testWithoutDaemons(t *testing.T) {
 	defer f.startNodes(t)
 	f.step(t, "without p2pd and p2pengine", func(t *testing.T, h *host) {
 		h.P2pengine.Kill()
-		h.checkText(t, "running") // The container has not read this file before.
+		h.checkText(t, "running") // The first read of a file must work without either daemon.
 		h.checkMounted(t, 2)
 	})
 
@@ -223,8 +223,8 @@ func (h *host) layerFiles() (paths []string) {
 	return paths
 }
 
-// testTokenRotation checks that containers keep running after the farm's tokens are replaced. New containers can
-// start from genuine layers, but not from forged layers.
+// testTokenRotation checks that containers keep running after the farm's join tokens are replaced. New containers must
+// not start from a layer that a server tampered with before the replacement, but can still use all other layers.
 func (f *farm) testTokenRotation(t *testing.T) {
 	const honest, forged = "docker.io/team/honest:1", "docker.io/team/forged:1"
 	forgedLayer := f.textLayer(t, "forged")

@@ -48,7 +48,7 @@ type farm struct {
 // With fast start, hosts mount layers that a server has unpacked. Containers must see the same files as without fast
 // start (P12), private layers must require credentials (P6), and running containers must not depend on p2pd or
 // p2pengine.
-func TestFastStart(t *testing.T) {
+func TestFastStartEndToEnd(t *testing.T) {
 	f := newFarm(t)
 
 	t.Run("random layers match default snapshotter", f.testRandomLayers)

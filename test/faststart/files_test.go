@@ -49,8 +49,8 @@ func (f *farm) compare(t *testing.T, name string, layers []images.Blob, paths ..
 	})
 }
 
-// testForgedImages checks that an image with forged diff IDs or labels cannot replace another image's layer, even if
-// the server has unpacked the attacker's layer and the host pulls the attacker's image first.
+// testForgedImages checks that a malicious image cannot replace a layer of another image by copying that layer's diff
+// ID or snapshot labels, even if the host pulls the malicious image first.
 func (f *farm) testForgedImages(t *testing.T) {
 	const victim, attacker = "docker.io/team/victim:1", "docker.io/mallory/attack:"
 	good, evil := f.textLayer(t, "good"), f.textLayer(t, "evil")
@@ -69,7 +69,7 @@ func (f *farm) testForgedImages(t *testing.T) {
 	f.eachEngine(t, func(t *testing.T, h *host) {
 		for _, tag := range []string{"diff-id", "diff-id-and-labels"} {
 			if err := h.pull(t.Context(), attacker+tag); err == nil || !strings.Contains(err.Error(), "wrong diff id") {
-				t.Errorf("pull(%s) = %v; want a \"wrong diff id\" error", attacker+tag, err)
+				t.Errorf("pull of forged image %s returned %v; want a \"wrong diff id\" error", attacker+tag, err)
 			}
 		}
 
@@ -123,7 +123,7 @@ func (f *farm) testMaliciousLayers(t *testing.T) {
 
 	t.Cleanup(func() {
 		if escaped, err := os.ReadDir(outside); err != nil || len(escaped) > 0 {
-			t.Errorf("ReadDir(path traversal target) = %v, %v; want an empty directory", escaped, err)
+			t.Errorf("directory targeted by malicious layers contains %v (read error: %v); want no files", escaped, err)
 		}
 	})
 
@@ -131,7 +131,7 @@ func (f *farm) testMaliciousLayers(t *testing.T) {
 		for tag := range layers {
 			got, want := h.pull(t.Context(), repo+tag), h.baseline.pull(t.Context(), repo+tag)
 			if (got == nil) != (want == nil) {
-				t.Fatalf("pull(%s) = %v; want the same result as without fast start: %v", tag, got, want)
+				t.Fatalf("pull of image %s returned %v; want the same result as without fast start: %v", tag, got, want)
 			}
 		}
 

@@ -40,8 +40,8 @@ func (f *farm) testHardLinks(t *testing.T) {
 	})
 }
 
-// testThreeServers gives the server token to all three hosts, as is common in a small farm. The hosts must be able to
-// mount layers both before and after one server fails.
+// testThreeServers makes all three hosts servers, as is common in a small farm. It checks that they can mount layers
+// both before and after one server fails.
 func (f *farm) testThreeServers(t *testing.T) {
 	serverToken := token.NewSecret().ServerToken().Text()
 	f.changeTokens(t, serverToken, serverToken)
@@ -95,7 +95,7 @@ func (h *host) unpackedDigest(t *testing.T, name string, layer images.Blob) (d o
 func (h *host) isHardLinked(t *testing.T, name string, layer images.Blob) bool {
 	t.Helper()
 	hex := h.unpackedDigest(t, name, layer).Hex()
-	// If Stat fails, SameFile returns false.
+	// Stat errors can be ignored, because SameFile returns false for a nil FileInfo.
 	blob, _ := os.Stat(filepath.Join(h.Dir(), "p2pd/blobs/sha256", hex[:2], hex))
 
 	snapshots, _ := filepath.Glob(filepath.Join(h.SnapshotterDir(), "snapshots/*/layer.erofs"))

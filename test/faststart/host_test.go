@@ -169,7 +169,7 @@ func (h *host) checkMounted(t *testing.T, want int) {
 func (h *host) checkText(t *testing.T, want string) {
 	t.Helper()
 	if got := h.probe(t, "cat", "/text"); got != want {
-		t.Errorf("/text on %s = %q; want %q", h.Name(), got, want)
+		t.Errorf("file /text in the container on %s contains %q; want %q", h.Name(), got, want)
 	}
 }
 

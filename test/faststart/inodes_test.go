@@ -18,8 +18,9 @@ import (
 	"github.com/pullonce/pullonce/test/images"
 )
 
-// testInodeNumbers checks that inode numbers are unique and, under Docker, fit in 32 bits. Larger numbers break 32-bit
-// programs that lack large file support, and JavaScript rounds numbers above 2^53. CRI pods use stable 64-bit numbers.
+// testInodeNumbers checks that inode numbers are unique and, under Docker, fit in 32 bits. With larger numbers, stat
+// fails in 32-bit programs that lack large file support, and JavaScript rounds values above 2^53. The size limit does
+// not apply to Kubernetes pods, which use stable 64-bit numbers.
 func (f *farm) testInodeNumbers(t *testing.T) {
 	const name = "docker.io/team/inodes:1"
 	const files = 100

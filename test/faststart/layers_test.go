@@ -133,7 +133,7 @@ func (g generator) directory(dir string, depth int) []entry {
 		sub := fmt.Sprint(dir, "/dir", i)
 		choice := g.IntN(6)
 		switch {
-		case choice == 0 && depth == 1: // A whiteout closer to the root would hide most files from lower layers.
+		case choice == 0 && depth == 1: // Delete only leaf directories, so that most lower-layer files stay visible.
 			entries = append(entries, whiteout(sub))
 		case choice == 1: // Inherit the subdirectory unchanged from lower layers.
 		default:

@@ -17,15 +17,15 @@ import (
 	"github.com/pullonce/pullonce/test/systemtest"
 )
 
-// compromise kills h and returns an attacker that holds its certificate. It checks that a peer still accepts the
-// certificate.
+// compromise simulates a break-in: it kills h and returns an attacker that has stolen h's certificate. It checks that
+// another host still accepts the certificate.
 func (f *fleet) compromise(h *host) *attacker.Attacker {
 	f.t.Helper()
 	f.kill(h)
 	intruder, err := attacker.Steal(h.dir+"/data", h.dir+"/token")
 	f.must(err)
 	if len(f.reachableRPCs(intruder, f.hosts[0])) == 0 {
-		f.t.Fatal("compromised certificate reached no peer RPCs before revocation; want at least 1")
+		f.t.Fatal("no RPC with the stolen certificate got a response before revocation; want at least 1 response")
 	}
 	return intruder
 }

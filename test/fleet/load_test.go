@@ -180,7 +180,7 @@ func (l *load) awaitPushes() {
 func (l *load) mustPull(ctx context.Context, h *host, image taggedImage) {
 	began := time.Now()
 	if err := pull(ctx, h, image); err != nil && ctx.Err() == nil {
-		l.f.t.Errorf("%s: pull on %s failed: %v", began.Format(time.TimeOnly), h.name, err)
+		l.f.t.Errorf("pull started at %s on host %s failed: %v", began.Format(time.TimeOnly), h.name, err)
 	}
 	if took := time.Since(began); took > 5*time.Second {
 		systemtest.Notef(l.f.t, "pull of %s:%s on %s took %.0f s", image.repo, image.tag, h.name, took.Seconds())

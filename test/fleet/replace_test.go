@@ -106,7 +106,7 @@ func TestRollingReplacementPreservesData(t *testing.T) {
 }
 
 // After all hosts are lost, restoring a catalog backup on new hosts recovers the users and pinned tags (P13).
-func TestRestoreBackupOnNewHosts(t *testing.T) {
+func TestRestoreRecoversUsersAndPinsOnNewHosts(t *testing.T) {
 	f := startFleet(t, 2, "72h")
 	backup := filepath.Join(f.dir, "backup")
 	f.mustP2pctl(f.anyServer(), "catalog", "backup", backup)
@@ -127,10 +127,10 @@ func TestRestoreBackupOnNewHosts(t *testing.T) {
 
 // After two of three servers are lost, "p2pctl catalog restore" makes the farm writable again and preserves all users,
 // pins and pushed images (P5).
-func TestRestoreAfterQuorumLoss(t *testing.T) {
+func TestRestoreMakesFarmWritableAfterQuorumLoss(t *testing.T) {
 	f := startFleet(t, 2, "72h")
 	f.load.stopHosted()
-	f.awaitHealthy() // In a healthy farm, every hosted blob has three replicas.
+	f.awaitHealthy() // Wait until all three servers have a replica of every pushed blob.
 
 	f.kill(f.withRole(server)[:2]...)
 	if f.load.push(interrupted, f.anyServer()) == nil {
@@ -147,7 +147,7 @@ func TestRestoreAfterQuorumLoss(t *testing.T) {
 
 // A server that joins a single-server farm does not report ready until it has replicated the hosted images. The first
 // server can then fail without data loss (P5, P13).
-func TestSecondServerReplicatesBeforeReady(t *testing.T) {
+func TestNewServerCopiesImagesBeforeBecomingReady(t *testing.T) {
 	f := newFleet(t, "72h")
 	addServer := func() *host {
 		h := f.newHost(server)

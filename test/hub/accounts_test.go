@@ -36,7 +36,7 @@ func (c *client) getBasic(path, user, password string) (int, http.Header) {
 	return resp.StatusCode, resp.Header
 }
 
-func TestSetReadersChangesAccess(t *testing.T) {
+func TestSetReadersControlsWhoCanPull(t *testing.T) {
 	h := startHub(t, hub.Config{Users: map[string]string{"ann": "secret", "bob": "word"}})
 	addRandomImage(t, h, "team/app", "1", 5000)
 	c := newClient(t, h)
@@ -135,7 +135,8 @@ func TestPrivateRepoReturns404WhenHidden(t *testing.T) {
 			}
 
 			if got != tt.want {
-				t.Errorf("GET manifest as user %q (Basic=%v) = %d; want %d", tt.user, basic, got, tt.want)
+				t.Errorf("GET manifest as user %q (Basic auth: %v) returned status %d; want %d",
+					tt.user, basic, got, tt.want)
 			}
 		}
 	}

@@ -26,7 +26,7 @@ func setupFaultTest(t *testing.T, cfg hub.Config) (h *hub.Hub, c *client, path s
 
 const manifestPath = "/v2/library/app/manifests/1"
 
-func TestFaultTruncatedDownloadCanResume(t *testing.T) {
+func TestFaultTruncatesDownloadButAllowsResume(t *testing.T) {
 	for _, cfg := range []hub.Config{{}, {NoRedirect: true}} {
 		h, c, path, raw := setupFaultTest(t, cfg)
 		h.MustFault(hub.Fault{Kind: hub.Blob, Do: hub.CutAt, At: 123_456, Count: 1})
@@ -70,7 +70,7 @@ func TestFaultOffsetsAreRelativeToBlobStart(t *testing.T) {
 	}
 }
 
-func TestFaultStatusStopsAfterCountRequests(t *testing.T) {
+func TestFaultExpiresAfterConfiguredRequestCount(t *testing.T) {
 	h, c, path, _ := setupFaultTest(t, hub.Config{})
 	h.MustFault(hub.Fault{Kind: hub.Blob, Do: hub.Status, Status: 500, Count: 2})
 	h.MustFault(hub.Fault{
@@ -94,11 +94,11 @@ func TestFaultStatusStopsAfterCountRequests(t *testing.T) {
 	c.wantStatus(c.do("HEAD", manifestPath), 405)
 
 	if got := h.Stats().Faulted; got != 4 {
-		t.Errorf("Stats().Faulted = %d; want 4", got)
+		t.Errorf("registry injected faults into %d requests; want 4", got)
 	}
 }
 
-func TestFaultsAlterLengthRangeAndRedirect(t *testing.T) {
+func TestFaultsCorruptHeadersAndExpireRedirects(t *testing.T) {
 	h, c, path, raw := setupFaultTest(t, hub.Config{})
 
 	h.MustFault(hub.Fault{Kind: hub.Blob, Do: hub.WrongLength, At: -10, Count: 1})
@@ -137,8 +137,9 @@ func TestFaultsThrottleAndDelayResponses(t *testing.T) {
 	}
 }
 
-// A hanging request resumes when its fault is cleared. It fails when the client times out or the Hub is closed.
-func TestFaultHangsUntilClearedOrAborted(t *testing.T) {
+// A request that an injected fault has blocked resumes when the fault is cleared. It fails if the client times out or
+// the mock registry is closed first.
+func TestFaultBlocksRequestUntilClearedOrAborted(t *testing.T) {
 	h, c, path, raw := setupFaultTest(t, hub.Config{})
 
 	id := h.MustFault(hub.Fault{Kind: hub.Blob, Do: hub.HangAt, At: 1000})
@@ -153,11 +154,12 @@ func TestFaultHangsUntilClearedOrAborted(t *testing.T) {
 		t.Errorf("GET after clearing the HangAt fault = %d bytes, %v; want the complete blob", len(r.body), r.err)
 	}
 
-	h.MustFault(hub.Fault{Do: hub.Hang}) // a fault without a Kind applies before authorization
+	h.MustFault(hub.Fault{Do: hub.Hang}) // with no Kind, the fault blocks all requests before authorization
 	ctx, cancel := context.WithTimeout(t.Context(), 50*time.Millisecond)
 	defer cancel()
 	if r := c.doCtx(ctx, "GET", "/v2/"); !errors.Is(r.err, context.DeadlineExceeded) {
-		t.Errorf("GET with a Hang fault = %d, %v; want context.DeadlineExceeded", r.status, r.err)
+		t.Errorf("GET to a hanging registry returned status %d, error %v; want context.DeadlineExceeded",
+			r.status, r.err)
 	}
 
 	before := h.Stats().Faulted
@@ -181,7 +183,8 @@ func waitFor(t *testing.T, cond func() bool) {
 	}
 }
 
-// A Down fault resets connections and a Refuse fault closes the port. Neither fault affects the other endpoints.
+// The mock registry can simulate an outage by resetting connections (hub.Down) or closing its port (hub.Refuse). Only
+// the selected endpoint is affected, so the token service, for example, stays available.
 func TestFaultsMakeEndpointUnreachable(t *testing.T) {
 	h, c, path, _ := setupFaultTest(t, hub.Config{})
 	for _, effect := range []hub.Effect{hub.Down, hub.Refuse} {
@@ -204,7 +207,7 @@ func TestFaultsMakeEndpointUnreachable(t *testing.T) {
 	h.MustFault(hub.Fault{Kind: hub.Blob, Do: hub.Refuse})
 	c.wantStatus(c.do("HEAD", path), 200)
 	if r := c.do("GET", path); !errors.Is(r.err, syscall.ECONNREFUSED) {
-		t.Errorf("GET blob with the CDN port closed = %d, %v; want ECONNREFUSED", r.status, r.err)
+		t.Errorf("GET blob with the CDN port closed returned status %d, error %v; want ECONNREFUSED", r.status, r.err)
 	}
 }
 
@@ -241,7 +244,7 @@ func TestAdminAPIManagesFaultsAndStats(t *testing.T) {
 		t.Errorf("GET /hub/fault = %s; want the list to include the token delay fault with ID 2", faults)
 	}
 	if r := c.do("GET", path); len(r.body) != 10 {
-		t.Errorf("GET with a cut-at fault returned %d bytes; want 10", len(r.body))
+		t.Errorf("GET of a blob that a fault truncates returned %d bytes; want 10", len(r.body))
 	}
 
 	call("DELETE", "/hub/fault", "", 204)
@@ -258,7 +261,7 @@ func TestAdminAPIManagesFaultsAndStats(t *testing.T) {
 		t.Fatal(err)
 	}
 	if want := int64(len(raw)) + 10; s.BlobBytes != want || s.SocketBytes <= want {
-		t.Errorf("BlobBytes = %d, SocketBytes = %d; want BlobBytes = %d and SocketBytes > BlobBytes",
+		t.Errorf("stats report %d blob bytes and %d bytes in total; want %d blob bytes and a larger total",
 			s.BlobBytes, s.SocketBytes, want)
 	}
 

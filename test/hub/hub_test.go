@@ -77,7 +77,7 @@ func TestPullUsesTokenAuthAndCDNRedirects(t *testing.T) {
 	}
 	overhead := s.SocketBytes - s.BlobBytes
 	if overhead < 1000 || overhead > 20_000 || s.Sockets["cdn"] <= s.BlobBytes {
-		t.Errorf("SocketBytes = %d (%v), BlobBytes = %d; want 1-20 KB of overhead and all blobs sent by the CDN",
+		t.Errorf("sent %d bytes (by endpoint: %v) for %d blob bytes; want 1-20 KB of overhead and blobs via the CDN",
 			s.SocketBytes, s.Sockets, s.BlobBytes)
 	}
 
@@ -189,7 +189,7 @@ func TestPullLimitIgnoresHeadRequests(t *testing.T) {
 	c.wantStatus(c.do("GET", path), 200)
 }
 
-func TestListenerSharedByAllEndpoints(t *testing.T) {
+func TestListenerCanBeSharedByAllEndpoints(t *testing.T) {
 	h := startHub(t, hub.Config{AuthListen: hub.Same, CDNListen: hub.Same})
 	image := addRandomImage(t, h, "library/app", "1", 50_000)
 	if !strings.HasPrefix(h.TokenURL(), h.URL()) || h.CDNURL() != h.URL() {
@@ -291,7 +291,8 @@ func TestPushStoresBlobsOnDisk(t *testing.T) {
 	}
 	files, err := os.ReadDir(dir + "/hub")
 	if err != nil || len(files) != 2 {
-		t.Errorf("ReadDir() = %v, %v; want only the layer and config blobs", files, err)
+		t.Errorf("storage directory after Close contains %v (read error: %v); want only the layer and config",
+			files, err)
 	}
 }
 
@@ -367,8 +368,9 @@ func TestRateLimitAppliesAcrossDownloads(t *testing.T) {
 	c.wantStatus(c.do("GET", "/v2/library/app/blobs/"+image.Layers[0].Digest.String()), 200)
 }
 
-// With TLS enabled, the registry, token service and CDN all serve HTTPS. CutAt and HangAt faults also work over HTTP/2.
-func TestTLSSupportsPullsAndFaults(t *testing.T) {
+// With TLS enabled, the registry, token service and CDN all serve HTTPS. Injected faults can truncate or stall a
+// download over HTTP/2 as well.
+func TestPullsAndFaultInjectionWorkOverTLS(t *testing.T) {
 	config, ca, err := hub.SelfSigned("127.0.0.1", "registry-1.docker.io")
 	if err != nil {
 		t.Fatal(err)

@@ -56,7 +56,7 @@ func TestNetworkLinkWaitRespectsDeadline(t *testing.T) {
 		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 		defer cancel()
 		if err := newNetworkLink(1).wait(ctx, 1000); !errors.Is(err, context.DeadlineExceeded) {
-			t.Errorf("wait() = %v; want context.DeadlineExceeded", err)
+			t.Errorf("waiting for link capacity past the deadline returned %v; want context.DeadlineExceeded", err)
 		}
 	})
 }

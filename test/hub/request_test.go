@@ -68,7 +68,7 @@ func FuzzRequest(f *testing.F) {
 		w := httptest.NewRecorder()
 		h.endpoints[registryEndpoint].serveHTTP(w, r)
 		if w.Code >= 500 || strings.Contains(w.Body.String(), "the secret") {
-			t.Errorf("request %q %q?%q = %d with body %q; want a status below 500 and no private data",
+			t.Errorf("%q request for path %q, query %q returned status %d, body %q; want no 5xx or private data",
 				method, path, query, w.Code, w.Body)
 		}
 	})

@@ -79,7 +79,7 @@ func tarEntries(t *testing.T, archive []byte) map[string]string {
 	}
 }
 
-func TestBuildDescriptorsMatchContent(t *testing.T) {
+func TestBuildReportsCorrectDigestsAndSizes(t *testing.T) {
 	for _, compression := range []images.Compression{images.Plain, images.Gzip, images.GzipStored, images.Zstd} {
 		for _, docker := range []bool{false, true} {
 			spec := images.Spec{Layers: images.RandomLayers(7, 100_000, 5000), Compression: compression, Docker: docker}
@@ -123,7 +123,7 @@ func TestBuildDescriptorsMatchContent(t *testing.T) {
 
 // Random builds layers of exactly the requested sizes, and the seed determines their content. It rejects sizes that
 // are too small for a tar archive.
-func TestRandomHonorsSizeAndSeed(t *testing.T) {
+func TestRandomImageHonorsLayerSizesAndSeed(t *testing.T) {
 	first, err := images.Random(t.TempDir(), 1, 1<<20, 2048, 777_777)
 	if err != nil {
 		t.Fatal(err)
@@ -156,7 +156,7 @@ func TestRandomHonorsSizeAndSeed(t *testing.T) {
 	}
 }
 
-func TestRandomLargeLayerUsesBoundedMemory(t *testing.T) {
+func TestRandomImageUsesBoundedMemoryForLargeLayer(t *testing.T) {
 	var before, after runtime.MemStats
 	runtime.ReadMemStats(&before)
 	if _, err := images.Random(t.TempDir(), 1, 64<<20); err != nil {

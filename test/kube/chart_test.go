@@ -17,7 +17,7 @@ func helm(t *testing.T, args ...string) (string, error) {
 	return string(out), err
 }
 
-func TestChartRendersAllValuesReproducibly(t *testing.T) {
+func TestChartRendersReproduciblyWithAllValuesSet(t *testing.T) {
 	if out, err := helm(t, "lint", "--strict", chart, "-f", allValues); err != nil {
 		t.Fatalf("helm lint: %v\n%s", err, out)
 	}
@@ -64,9 +64,9 @@ func TestChartRequiresOnlyServerNodeSelector(t *testing.T) {
 	}
 }
 
-// The production instructions must rotate the tokens, because any node could have read them while
-// servers.allowAnyNode was enabled (P12).
-func TestGuideRotatesTokensForProduction(t *testing.T) {
+// The steps for moving to production in docs/kubernetes.md must replace the join tokens (P12). Any node could have read
+// the old tokens while servers.allowAnyNode was enabled.
+func TestGuideProductionStepsIncludeTokenRotation(t *testing.T) {
 	page, err := os.ReadFile("../../docs/kubernetes.md")
 	must(t, err)
 	_, production, _ := strings.Cut(string(page), "servers.allowAnyNode=false")

@@ -245,7 +245,7 @@ const containerdConfig = `version = 3
 // containerd17Node is the node that runs containerd 1.7. All other nodes run containerd 2.
 const containerd17Node = "n1"
 
-// containerd17Config is appended to the guide's configuration for containerd 1.7.
+// containerd17Config holds test settings that are appended to the containerd 1.7 example in docs/kubernetes.md.
 const containerd17Config = `
 [plugins.'io.containerd.grpc.v1.cri']
   sandbox_image = 'docker.io/library/pause:1'

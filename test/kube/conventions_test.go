@@ -109,7 +109,7 @@ func TestChartAppliesNameOverridesAndLabels(t *testing.T) {
 		if pod := o.Spec.Template.Metadata.Labels; len(o.containers()) > 0 {
 			labelSets = append(labelSets, pod)
 			if pod["pod"] != "yes" {
-				t.Errorf("%s: pod labels = %v; want pod=yes from podLabels", o, pod)
+				t.Errorf("pod labels of %s = %v; want pod=yes from podLabels", o, pod)
 			}
 		}
 
@@ -118,13 +118,13 @@ func TestChartAppliesNameOverridesAndLabels(t *testing.T) {
 				labels["team"], labels["app.kubernetes.io/name"], labels["app.kubernetes.io/version"],
 			})
 			if got != "[infra short 1]" || labels["helm.sh/chart"] == "" {
-				t.Errorf("%s: labels = %v; want commonLabels, nameOverride and the app and chart versions", o, labels)
+				t.Errorf("labels of %s = %v; want commonLabels, nameOverride and the app and chart versions", o, labels)
 			}
 		}
 
 		selector := fmt.Sprint(o.Spec.Selector)
 		if regexp.MustCompile("version|chart|team|yes|pullonce").MatchString(selector) {
-			t.Errorf("%s: selector = %s; want only the name, instance and component labels", o, selector)
+			t.Errorf("selector of %s = %s; want only the name, instance and component labels", o, selector)
 		}
 	}
 }
@@ -151,7 +151,7 @@ func TestChartSetsImageDigestAndResources(t *testing.T) {
 			}
 
 			if c.Resources.Limits["memory"] != want || !strings.HasSuffix(c.Image, "@"+digest) {
-				t.Errorf("%s: container = %+v; want memory limit %s and an image pinned by digest", o, c, want)
+				t.Errorf("%s has container %+v; want memory limit %s and an image pinned by digest", o, c, want)
 			}
 		}
 	}
@@ -193,7 +193,7 @@ func TestChartWorksAsSubchart(t *testing.T) {
 	must(t, err)
 	dashboard := find(t, objects, "ConfigMap/platform-pullonce-monitoring")
 	if dashboard.Data["pullonce.json"] != string(want) || dashboard.Metadata.Labels["grafana_dashboard"] != "1" {
-		t.Errorf("%s: labels = %v, data = %.100q; want grafana_dashboard=1 and the contents of pullonce.json",
+		t.Errorf("dashboard %s has labels %v, data %.100q; want grafana_dashboard=1 and the contents of pullonce.json",
 			dashboard, dashboard.Metadata.Labels, dashboard.Data)
 	}
 
@@ -202,9 +202,9 @@ func TestChartWorksAsSubchart(t *testing.T) {
 	}
 }
 
-// The Cluster Autoscaler can remove a server's node only if the safe-to-evict-local-volumes annotation lists all of the
-// pod's local volumes, so the example in docs/kubernetes.md must be complete.
-func TestGuideAutoscalerExampleListsVolumes(t *testing.T) {
+// The safe-to-evict-local-volumes example in docs/kubernetes.md must list all local volumes of a server pod. Otherwise,
+// the Cluster Autoscaler cannot remove the pod's node.
+func TestGuideListsAllLocalVolumesForAutoscaler(t *testing.T) {
 	const annotation = "cluster-autoscaler.kubernetes.io/safe-to-evict-local-volumes"
 	page, err := os.ReadFile("../../docs/kubernetes.md")
 	must(t, err)
@@ -234,7 +234,7 @@ func TestChartKeepsServerTokenOnServerNodes(t *testing.T) {
 	objects := renderAllValues(t, "")
 	for _, name := range []string{"StatefulSet/release-pullonce-server", "Job/release-pullonce-tokens"} {
 		if got := find(t, objects, name).Spec.Template.Spec.NodeSelector; got["pool"] != "servers" {
-			t.Errorf("%s: nodeSelector = %v; want pool=servers from servers.nodeSelector", name, got)
+			t.Errorf("nodeSelector of %s = %v; want pool=servers from servers.nodeSelector", name, got)
 		}
 	}
 
@@ -259,7 +259,7 @@ func TestChartAppliesSecurityAndRBACValues(t *testing.T) {
 		for _, c := range o.containers() {
 			podMerged := pod["seLinuxOptions"] != nil && pod["runAsUser"] == 65532
 			if !podMerged || c.Security["readOnlyRootFilesystem"] != false || c.Security["capabilities"] == nil {
-				t.Errorf("%s in %s: pod and container security contexts = %v, %v; want values merged with defaults",
+				t.Errorf("%s in %s has pod security context %v, container context %v; want defaults plus custom values",
 					c.Name, o, pod, c.Security)
 			}
 		}

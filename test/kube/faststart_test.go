@@ -45,9 +45,9 @@ func (l lifecycle) checkFastStart(t *testing.T) {
 	l.apply(t, fmt.Sprintf(fastDeployment, "ordinary", "n1", "hostNetwork: true"))
 	l.apply(t, fmt.Sprintf(fastDeployment, "fast", fastNode, ""))
 	l.awaitPods(t, "start", 2)
-	// The first layer is not mounted, because it was already pulled as part of the sandbox image.
+	// Expect no mount for the first layer, which the node already pulled as part of the Kubernetes pause image.
 	if got, want := l.mountedLayers(t), len(l.fast.Layers)-1; got != want {
-		t.Errorf("mounted layers = %d; want %d", got, want)
+		t.Errorf("fast start mounted %d layers on the node; want %d", got, want)
 	}
 	l.runInUserNamespace(t)
 
@@ -62,7 +62,7 @@ func (l lifecycle) checkFastStart(t *testing.T) {
 
 	// Enable fast start on a node that is already running pods. It stays enabled for the rest of the test.
 	if out, ok := l.nodes["n2"].shell(t, userData(t)); !ok {
-		t.Fatalf("user data script failed on a running node:\n%s", out)
+		t.Fatalf("script to enable fast start failed on a running node:\n%s", out)
 	}
 
 	// Disabling fast start in the chart disconnects p2pengine from the agent, as uninstalling would. Pods must still
@@ -92,8 +92,8 @@ func guideScript(t *testing.T, text string) string {
 	return ""
 }
 
-// userData returns the user data script from docs/fast-start.md. It omits the package installation, because the test
-// nodes already have the binaries.
+// userData returns the script from docs/fast-start.md that enables fast start when a node first boots. It omits the
+// package installation, because the test nodes already have the binaries.
 func userData(t *testing.T) string {
 	t.Helper()
 	const install = "apt-get install -y /tmp/pullonce.deb\n"
@@ -130,7 +130,7 @@ func (l lifecycle) awaitHostsWithoutFastStart(t *testing.T, want ...string) {
 		slices.Sort(got)
 
 		if !hasFastNode || !slices.Equal(got, want) {
-			return fmt.Errorf("nodes without fast start = %v, any node with fast start = %v; want %v, true",
+			return fmt.Errorf("nodes without fast start = %v (enabled on any node: %v); want it enabled on all but %v",
 				got, hasFastNode, want)
 		}
 		return nil
@@ -203,7 +203,7 @@ func (l lifecycle) rebootFastNode(t *testing.T) {
 	l.awaitHostsWithoutFastStart(t, "n1", "n2")
 
 	if pulls() != pullsBefore || l.mountedLayers(t) != mountsBefore {
-		t.Errorf("after the reboot: %d pulls and %d mounts; want %d and %d",
+		t.Errorf("node has %d image pulls and %d mounted layers after the reboot; want them unchanged at %d and %d",
 			pulls(), l.mountedLayers(t), pullsBefore, mountsBefore)
 	}
 }

@@ -90,7 +90,7 @@ func (l lifecycle) agentStatus(t *testing.T, node string) (status adminapi.NodeS
 
 func (l lifecycle) addNodeWithoutDNS(t *testing.T) {
 	l.addNode(t, "n2")
-	// It is not too late to block DNS, because the node takes several seconds to start its first pod.
+	// Block cluster DNS for the new node. This takes effect well before the node starts its first pod.
 	l.withoutDNS.Store(l.nodes["n2"].Addr(), true)
 	defer l.withoutDNS.Clear()
 
@@ -110,7 +110,8 @@ func (l lifecycle) addNodeWithoutDNS(t *testing.T) {
 		t.Errorf("agent on n2 served %d bytes; want at least %d (the layer size)", got, want)
 	}
 
-	// The pull does not show that n2 can reach the upstream, because another node may have downloaded the layer.
+	// Check that each agent can reach the upstream. A successful pull does not prove this, because a peer may have
+	// downloaded the layer.
 	for _, p := range pods {
 		out, _ := l.try(t.Context(), "kubectl", "exec", p.Metadata.Name, "--", "p2pctl", "doctor", "--image=")
 		if !strings.Contains(out, "√ docker.io") {

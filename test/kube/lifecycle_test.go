@@ -156,7 +156,7 @@ func (l lifecycle) deploy(t *testing.T) {
 func (l lifecycle) checkPulls(t *testing.T) {
 	t.Helper()
 	sent := l.hub.Stats().Blobs
-	// Skip the first layer, which is shared with the sandbox image.
+	// Skip the first layer, which nodes also download as part of the Kubernetes pause image.
 	for _, layer := range slices.Concat(l.public.Layers[1:], l.private.Layers[1:]) {
 		if got := sent[layer.Digest.String()].Bytes; got != layer.Size {
 			t.Errorf("upstream sent %d bytes of layer %s; want %d", got, layer.Digest, layer.Size)
@@ -258,7 +258,7 @@ func (l lifecycle) pushThroughService(t *testing.T) {
 	caPEM := l.run(t, "kubectl", "exec", "pullonce-server-0", "--", "p2pctl", "ca")
 	addresses, err := l.endpoints(t.Context(), "pullonce-registry")
 	if err != nil || len(addresses) == 0 {
-		t.Fatalf("endpoints(pullonce-registry) = %v, %v; want at least one address", addresses, err)
+		t.Fatalf("endpoints of the pullonce-registry Service = %v, %v; want at least one address", addresses, err)
 	}
 	client := clientAt(t, l.control, addresses[0].String(), []byte(caPEM))
 
@@ -349,7 +349,7 @@ func (l lifecycle) untaintAfterTimeout(t *testing.T) {
 		}
 		err := l.get(ctx, "/api/v1/nodes/n5", &n)
 		if taints := n.Spec.Taints; len(taints) != 1 || taints[0].Key != "other" {
-			return errors.Join(err, fmt.Errorf("taints on n5 = %v; want [{other}]", taints))
+			return errors.Join(err, fmt.Errorf("taints on node n5 = %v; want only the key \"other\"", taints))
 		}
 		return nil
 	})
@@ -422,7 +422,7 @@ func (l lifecycle) uninstall(t *testing.T) {
 		entries, _ := fs.Glob(hostsDir, "*")
 		text, _ := fs.ReadFile(hostsDir, "docker.io/hosts.toml")
 		if len(entries) != 1 || string(text) != originalHostsTOML {
-			t.Errorf("%s: certs.d contains %v, docker.io/hosts.toml = %q; want only the original file",
+			t.Errorf("after uninstall, node %s has certs.d entries %v and hosts.toml %q; want only the original file",
 				name, entries, text)
 		}
 

@@ -61,6 +61,6 @@ func (l lifecycle) pullFromPod(t *testing.T) {
 	repo = repository(t, name, clientAt(t, l.nodes["n2"].Host, n1.Addr().String(), nil), auth.EmptyCredential)
 	repo.PlainHTTP = true
 	if _, err := repo.Resolve(ctx, "1"); err == nil {
-		t.Error("Resolve() from n2 succeeded on n1's pod-only mirror port; want an error")
+		t.Error("node n2 resolved a tag through the mirror port of n1; want only pods on n1 to have access")
 	}
 }

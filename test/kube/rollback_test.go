@@ -55,7 +55,7 @@ func (l lifecycle) moveOnlyServer(t *testing.T) {
 	repo := l.pushedRepository(t, "n1")
 	eventually(t, "the image is pushed", func(ctx context.Context) error { return push(ctx, repo, l.pushed, "1") })
 
-	// A catalog is reported as lost only if a surviving node knows that it had data.
+	// Wait until the agents know that the catalog has data, so that they can detect its loss when the server moves.
 	status := guideCommand(t, "p2pctl status")
 	eventually(t, "the server and both agents know that the catalog has data", func(ctx context.Context) error {
 		out, err := l.try(ctx, "sh", "-c", status+" -o json")
@@ -77,7 +77,8 @@ func (l lifecycle) moveOnlyServer(t *testing.T) {
 	l.awaitPushedImage(t)
 }
 
-// rollBackToOneServer reverts scaleUp, then recovers by restoring servers.replicas as p2pctl catalog status suggests.
+// rollBackToOneServer rolls the Helm release back from three servers to one, which loses quorum. It then checks that
+// restoring servers.replicas, as p2pctl catalog status suggests, repairs the farm.
 func (l lifecycle) rollBackToOneServer(t *testing.T) {
 	l.runFromGuide(t, "helm rollback")
 	l.awaitOutput(t, guideCommand(t, "p2pctl catalog status"), "servers.replicas")

@@ -14,8 +14,8 @@ import (
 	"github.com/pullonce/pullonce/test/needs"
 )
 
-// webManifest runs both image versions on the same node. That node caches the tag, so only a rollout by digest can
-// start the new version.
+// webManifest is a Deployment that always runs on node n1. Because the node caches the image's tag, only a rollout by
+// digest can start a new version of the image.
 const webManifest = `{apiVersion: apps/v1, kind: Deployment, metadata: {name: web}, spec: {
   selector: {matchLabels: {app: web}},
   template: {metadata: {labels: {app: web}}, spec: {

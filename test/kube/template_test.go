@@ -8,7 +8,7 @@ import (
 	"testing"
 )
 
-func TestChartCleanupValueControlsHooks(t *testing.T) {
+func TestChartRendersCleanupHooksUnlessDisabled(t *testing.T) {
 	for values, want := range map[string]bool{
 		"":                      true,
 		"cleanup=null":          true,
@@ -21,7 +21,8 @@ func TestChartCleanupValueControlsHooks(t *testing.T) {
 
 		for _, name := range []string{"release-pullonce-clean", "release-pullonce-clean-wait"} {
 			if rendered[name] != want {
-				t.Errorf("with values %q, rendered[%s] = %v; want %v", values, name, rendered[name], want)
+				t.Errorf("with Helm values %q, cleanup hook %s is rendered: got %v; want %v",
+					values, name, rendered[name], want)
 			}
 		}
 	}
@@ -39,9 +40,10 @@ func TestChartStartupTaintWithNullTolerations(t *testing.T) {
 	}
 }
 
-// deployWithKubectl applies the rendered chart, restarts the agents with a second deployment, and removes the chart.
+// deployWithKubectl installs, upgrades and removes the rendered chart with kubectl instead of Helm. It checks that the
+// upgrade preserves the agents' caches and that the cleanup restores containerd's configuration.
 func (l lifecycle) deployWithKubectl(t *testing.T) {
-	// Use another directory, because earlier steps have left server data in the default one.
+	// Override hostPath, because earlier steps have left server data in the default directory.
 	deploy := func(tag string) {
 		l.runFromGuide(t, ">pullonce.yaml",
 			"--set", "hostPath=/var/lib/rendered,agents.maxUnavailable=100%,image.tag="+tag,
@@ -58,7 +60,7 @@ func (l lifecycle) deployWithKubectl(t *testing.T) {
 
 	deploy("next")
 	if _, err := os.Stat(filepath.Join(cache, "marker")); err != nil {
-		t.Errorf("stat after an agent restart = %v; want the cache to be preserved", err)
+		t.Errorf("file in the cache directory is missing after an agent restart: %v; want it preserved", err)
 	}
 
 	l.runFromGuide(t, "delete -f pullonce.yaml", "--cascade=foreground")

@@ -66,7 +66,7 @@ func fetch(ctx context.Context, h *netfarm.Host, address string) (int64, error) 
 }
 
 // Hosts can connect to each other, but not to the test machine's loopback interface.
-func TestHostNetworkIsolation(t *testing.T) {
+func TestHostReachesPeersButNotMachineLoopback(t *testing.T) {
 	farm := systemtest.NewFarm(t)
 	a := addHost(t, farm, "a", netfarm.NetworkLink{})
 	b := addHost(t, farm, "b", netfarm.NetworkLink{})
@@ -86,7 +86,7 @@ func TestHostNetworkIsolation(t *testing.T) {
 	}
 }
 
-func TestLinkRateLimit(t *testing.T) {
+func TestLinkRateLimitAppliesInBothDirections(t *testing.T) {
 	farm := systemtest.NewFarm(t)
 	a := addHost(t, farm, "a", netfarm.NetworkLink{Rate: 80e6})
 	b := addHost(t, farm, "b", netfarm.NetworkLink{})
@@ -94,7 +94,7 @@ func TestLinkRateLimit(t *testing.T) {
 	for from, to := range map[*netfarm.Host]*netfarm.Host{a: b, b: a} {
 		// An 80 Mbit/s link carries at most 10 MB/s, including packet headers.
 		if got := awaitGoodput(t, from, to, 1e6); got > 10e6 {
-			t.Errorf("Goodput(%s, %s) = %.0f bytes/s; want at most 10 MB/s", from.Name(), to.Name(), got)
+			t.Errorf("throughput from host %s to %s = %.0f bytes/s; want at most 10 MB/s", from.Name(), to.Name(), got)
 		}
 	}
 
@@ -116,12 +116,12 @@ func awaitGoodput(t *testing.T, from, to *netfarm.Host, minRate float64) (got fl
 		return err
 	})
 	if err != nil {
-		t.Fatalf("Goodput(%s, %s): %v", from.Name(), to.Name(), err)
+		t.Fatalf("measure throughput from host %s to %s: %v", from.Name(), to.Name(), err)
 	}
 	return got
 }
 
-func TestHostDisconnectAndReconnect(t *testing.T) {
+func TestHostIsUnreachableWhileDisconnected(t *testing.T) {
 	farm := systemtest.NewFarm(t)
 	a := addHost(t, farm, "a", netfarm.NetworkLink{})
 	b := addHost(t, farm, "b", netfarm.NetworkLink{})
@@ -173,7 +173,7 @@ func TestRunUsesPrivateNamespaces(t *testing.T) {
 	}
 }
 
-func TestStartReportsEarlyExitWithLog(t *testing.T) {
+func TestStartErrorIncludesLogIfProgramExitsEarly(t *testing.T) {
 	h := addHost(t, systemtest.NewFarm(t), "a", netfarm.NetworkLink{})
 	_, err := h.Start(t.Context(), netfarm.Spec{
 		Args:  []string{"sh", "-c", "echo no luck >&2; exit 3"},
@@ -324,7 +324,7 @@ func TestNewRemovesAbandonedFarm(t *testing.T) {
 	}
 }
 
-func TestDelayAddsLatencyAndLimitsRate(t *testing.T) {
+func TestHostDelayAddsLatencyAndLimitsBandwidth(t *testing.T) {
 	t.Parallel()
 	const delay = 50 * time.Millisecond
 	const rate = 8e6
@@ -336,11 +336,12 @@ func TestDelayAddsLatencyAndLimitsRate(t *testing.T) {
 	}
 
 	if got, err := netfarm.RoundTrip(t.Context(), near, far); err != nil || got < delay {
-		t.Errorf("RoundTrip() = %v, %v; want at least %v", got, err, delay)
+		t.Errorf("round-trip time to the delayed host = %v (error: %v); want at least %v", got, err, delay)
 	}
 
 	got, err := netfarm.Goodput(t.Context(), far, near, 2*time.Second)
 	if err != nil || got == 0 || got > 1.5*rate/8 {
-		t.Errorf("Goodput() = %.0f, %v; want about %.0f", got, err, rate/8)
+		t.Errorf("throughput from the delayed host = %.0f bytes/s (error: %v); want about %.0f bytes/s",
+			got, err, rate/8)
 	}
 }

@@ -16,11 +16,11 @@ func TestRunPrintsTableOrJSON(t *testing.T) {
 	}
 
 	if code := run(args, &stdout, &stderr); code != 0 {
-		t.Fatalf("run() = %d; want 0; stderr: %s", code, &stderr)
+		t.Fatalf("p2psim exited with code %d; want 0; stderr: %s", code, &stderr)
 	}
 	lines := strings.Split(strings.TrimSpace(stdout.String()), "\n")
 	if len(lines) != 3 || !strings.HasPrefix(lines[0], "HOSTS") || !strings.HasPrefix(lines[1], "4 ") {
-		t.Errorf("run() printed:\n%s\nwant a header and two rows", &stdout)
+		t.Errorf("p2psim printed:\n%s\nwant a header and two rows", &stdout)
 	}
 
 	runJSON := func(flags ...string) (results [2]sim.Result) {
@@ -55,7 +55,7 @@ func TestRunRejectsInvalidArguments(t *testing.T) {
 	} {
 		var stdout, stderr bytes.Buffer
 		if code := run(args, &stdout, &stderr); code != 2 || stderr.Len() == 0 || stdout.Len() != 0 {
-			t.Errorf("run(%q) = %d, stdout %q, stderr %q; want 2 and output only on stderr",
+			t.Errorf("p2psim %q exited with code %d, stdout %q, stderr %q; want code 2 and output only on stderr",
 				args, code, &stdout, &stderr)
 		}
 	}

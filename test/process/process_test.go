@@ -48,7 +48,7 @@ func TestStopKillsProcessIgnoringSIGTERM(t *testing.T) {
 	}
 }
 
-func TestPollWrapsCheckErrorOnCancel(t *testing.T) {
+func TestPollIncludesLastErrorWhenCancelled(t *testing.T) {
 	ctx, cancel := context.WithCancel(t.Context())
 	errNotReady := errors.New("not ready")
 	err := process.Poll(ctx, func(context.Context) error {

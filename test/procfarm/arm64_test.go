@@ -14,10 +14,10 @@ import (
 	"github.com/pullonce/pullonce/test/systemtest"
 )
 
-// Each architecture has its own SHA-2 implementation. An arm64 node and an amd64 node must each accept the
-// intermediate hash states (midstates) in the other's piece lists.
+// An arm64 node and an amd64 node must be able to exchange blobs in both directions. Nodes verify data using
+// intermediate SHA-2 states from their peers, and each architecture has its own SHA-2 implementation.
 func TestSystemARM64SharesBlobsWithAMD64(t *testing.T) {
-	systemtest.OnlyLong(t, "TestProcessFarmSurvivesKills covers the native binary")
+	systemtest.OnlyLong(t, "TestKillingNodesCausesNoRepeatedDownloads covers the native binary")
 	if runtime.GOOS != "linux" || runtime.GOARCH != "amd64" {
 		t.Skip("test requires a linux/amd64 host")
 	}
@@ -37,8 +37,8 @@ func TestSystemARM64SharesBlobsWithAMD64(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	// The hash ring determines each blob's owner, so pull new blobs until the arm64 node has been both an owner and
-	// a peer.
+	// Pull new blobs until the arm64 node has downloaded one from the upstream and received another from a peer. The
+	// blob's digest determines which node downloads it.
 	const maxBlobs = 50
 	var asOwner, asPeer int
 	for seed := range byte(maxBlobs) {
@@ -51,7 +51,7 @@ func TestSystemARM64SharesBlobsWithAMD64(t *testing.T) {
 			return
 		}
 	}
-	t.Errorf("arm64 node pulled %d blobs as owner and %d as peer; want at least 1 in each role", asOwner, asPeer)
+	t.Errorf("arm64 node got %d blobs from the upstream and %d from peers; want at least 1 each", asOwner, asPeer)
 }
 
 // pullNewBlob pulls a new blob through every node and checks that it is downloaded from the upstream exactly once.

@@ -142,9 +142,9 @@ func pullEverywhere(t *testing.T, f *procfarm.Farm, d oci.Digest) {
 	}
 }
 
-// The upstream must send each byte of a blob only once, even if the blob's owner is killed during a pull and all nodes
-// are later killed together (P1, P3, P9). This is the only test in this package that runs without the system build tag.
-func TestProcessFarmSurvivesKills(t *testing.T) {
+// The upstream must send each byte of a blob only once, even if the downloading node is killed during a pull and all
+// nodes are later killed together (P1, P3, P9). Unlike the other tests in this package, this one needs no build tag.
+func TestKillingNodesCausesNoRepeatedDownloads(t *testing.T) {
 	testsize.SkipIfShort(t)
 
 	const size = 16 << 20

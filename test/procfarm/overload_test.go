@@ -24,7 +24,7 @@ var busyTime = flag.Duration("busy", 0, "duration of the CPU overload test (0 sk
 
 // A farm must keep its catalog leader and all of its members while the CPUs are overloaded. This test runs only with
 // the -busy flag, because it would starve other tests of CPU time.
-func TestSystemFarmStableUnderCPUOverload(t *testing.T) {
+func TestSystemFarmKeepsLeaderAndMembersUnderCPULoad(t *testing.T) {
 	if *busyTime == 0 {
 		t.Skip("skipping CPU overload test; enable it with -busy 5m")
 	}

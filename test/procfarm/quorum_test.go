@@ -70,7 +70,7 @@ func pullOnce(ctx context.Context, n *procfarm.Node, repo, tag string, i *images
 
 // After two of three servers are lost, the survivor must still serve hosted images, and the documented recovery
 // procedure must make pushes work again (P3, P5).
-func TestSystemDocumentedQuorumRecovery(t *testing.T) {
+func TestSystemCatalogRestoreRecoversFromQuorumLoss(t *testing.T) {
 	t.Parallel()
 	must := func(err error) {
 		t.Helper()
@@ -111,7 +111,7 @@ func TestSystemDocumentedQuorumRecovery(t *testing.T) {
 	if out, err := survivor.Control(ctx, p2pctl(t), "catalog", "restore").CombinedOutput(); err != nil {
 		t.Fatalf("p2pctl catalog restore: %v\n%s", err, out)
 	}
-	must(f.Await(ctx, func(ctx context.Context) error { // retry until the hash ring reflects the restore
+	must(f.Await(ctx, func(ctx context.Context) error { // retry until the lost servers have left the hash ring
 		return images.Push(ctx, next, survivor.Registry, hostedRepo, "new", images.Auth{})
 	}))
 	must(errors.Join(pullOnce(ctx, survivor, hostedRepo, "old", old), pullOnce(ctx, survivor, hostedRepo, "new", next)))

@@ -30,9 +30,9 @@ func awaitHalfDownloaded(t *testing.T, f *procfarm.Farm, size int64) (owner *pro
 // upstreamRate is the upstream's bandwidth in bytes per second.
 const upstreamRate = 8 << 20
 
-// checkOthersFetchedHalf checks that the nodes other than paused together downloaded at most 55% of the blob from the
-// upstream. It uses the nodes' counters because the upstream's counter includes data that the kernel buffers for the
-// paused node, up to 32 MiB by default on recent Linux versions.
+// checkOthersFetchedHalf checks that the running nodes together downloaded at most 55% of the blob from the upstream.
+// It uses the nodes' counters, because the upstream's counter includes data that the kernel buffers for the paused
+// node (up to 32 MiB by default on recent Linux versions).
 func checkOthersFetchedHalf(t *testing.T, f *procfarm.Farm, paused *procfarm.Node, size int64) {
 	t.Helper()
 	var read int64
@@ -51,9 +51,9 @@ func checkOthersFetchedHalf(t *testing.T, f *procfarm.Farm, paused *procfarm.Nod
 	}
 }
 
-// Five nodes pull a blob concurrently, and one is killed or paused halfway through the upstream download. The other
-// pulls must succeed, and data that a live node holds must not be downloaded from the upstream again (P1, P3).
-// TestProcessFarmSurvivesKills covers the case in which the blob's owner is killed.
+// If one of five nodes is killed or paused halfway through a pull, the other pulls must succeed without downloading
+// data from the upstream that a running node already has (P1, P3). TestKillingNodesCausesNoRepeatedDownloads covers
+// killing the node that downloads from the upstream.
 func TestSystemPullSurvivesNodeFailure(t *testing.T) {
 	const size = 48 << 20
 	for name, c := range map[string]struct {
@@ -165,7 +165,7 @@ func TestSystemPausedOwnerResumesFromPeers(t *testing.T) {
 		t.Error(err)
 	}
 	if got := h.Stats().BlobBytes - before; got > size/20+buffered {
-		t.Errorf("upstream sent %d bytes after the blob's owner resumed; want at most %d", got, size/20+buffered)
+		t.Errorf("upstream sent %d bytes after the paused node resumed; want at most %d", got, size/20+buffered)
 	}
 }
 
@@ -192,7 +192,7 @@ func TestSystemKilledNodeResumesDownload(t *testing.T) {
 	}
 
 	pullEverywhere(t, f, d)
-	// A crash loses in-flight data and the pieces that were received in the last second.
+	// Allow two seconds of repeated traffic, because a crash loses in-flight data and the last second of received data.
 	if got := h.Stats().BlobBytes; got > size+2*upstreamRate {
 		t.Errorf("upstream sent %d bytes for a %d-byte blob; want at most %d", got, size, size+2*upstreamRate)
 	}

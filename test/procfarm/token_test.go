@@ -13,7 +13,7 @@ import (
 
 // A node must apply a new join token without restarting its process or refusing client connections. In this test, an
 // agent becomes a server in another farm and then returns to its original farm.
-func TestSystemTokenReloadWithoutDowntime(t *testing.T) {
+func TestSystemNodeReloadsJoinTokenWithoutDowntime(t *testing.T) {
 	t.Parallel()
 	f := startFarm(t, procfarm.Config{Nodes: 1, Agents: 1, Network: 31})
 	agent := f.Nodes[1]

@@ -14,7 +14,7 @@ import (
 
 // An agent's handshakes, connections, goroutines and RPCs must stay within the same limits in farms of 200 and 600
 // members (P14). Only the limit for a status query grows, with the square root of the farm size.
-func TestSystemAgentCostBoundedAsFarmGrows(t *testing.T) {
+func TestSystemAgentOverheadStaysBoundedAsFarmGrows(t *testing.T) {
 	program, err := procfarm.Build(t.Context(), t.TempDir())
 	must(t, err)
 
@@ -47,7 +47,7 @@ func TestSystemAgentCostBoundedAsFarmGrows(t *testing.T) {
 			metrics, err := agent.Metrics(ctx)
 			must(t, err)
 
-			// A missing metric would read as zero and satisfy every limit.
+			// Check that the metrics exist, because a missing metric would read as zero and satisfy every limit.
 			for _, name := range []string{
 				"go_goroutines",
 				"p2pd_trust_connections",

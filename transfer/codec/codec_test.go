@@ -28,7 +28,7 @@ func FuzzDecodeList(f *testing.F) {
 			t.Errorf("header after round trip = %v; want %v", got, h)
 		}
 		if got := l.Midstates(1); !bytes.Equal(got, midstates) {
-			t.Errorf("Midstates(1) = %x; want %x", got, midstates)
+			t.Errorf("intermediate hash states read back from the piece list = %x; want %x", got, midstates)
 		}
 	})
 }

@@ -7,8 +7,9 @@ import (
 	"time"
 )
 
-// Overdue pieces free up space in the send window, but the bytes in flight never exceed twice its limit (P4).
-func TestSendWindowLimitsOverdueBytes(t *testing.T) {
+// The bytes in flight never exceed twice the send window's limit (P4), even though the window makes room for new pieces
+// when earlier pieces are not delivered in time.
+func TestSendWindowLimitsBytesSentToUnresponsivePeers(t *testing.T) {
 	const limit = 4 * (minWindow / 2)
 	w := &sendWindow{limit: limit, to: make(map[string]backlog)}
 
@@ -19,7 +20,7 @@ func TestSendWindowLimitsOverdueBytes(t *testing.T) {
 		w.markOverdue(f)
 		sent += f.size
 		if w.admits(f.node, (minWindow / 2)) {
-			t.Errorf("admits(%s) = true while the node has an overdue piece; want false", f.node)
+			t.Errorf("send window allows sending to node %s while a piece to it is overdue; want sends paused", f.node)
 		}
 	}
 
@@ -28,20 +29,22 @@ func TestSendWindowLimitsOverdueBytes(t *testing.T) {
 	}
 }
 
-// An overdue piece pauses sends to its receiver only temporarily, even if the piece is never delivered.
-func TestSendWindowPauseExpires(t *testing.T) {
+// If a piece is not delivered in time, the send window stops sending to that peer. Sending must resume after
+// overduePause, even if the piece never arrives.
+func TestSendWindowRetriesUnresponsivePeerAfterPause(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		w := &sendWindow{limit: 4 * (minWindow / 2), to: make(map[string]backlog)}
 		f := flight{node: "a", size: (minWindow / 2), began: time.Now()}
 		w.begin(f)
 		w.markOverdue(f)
 		if w.admits(f.node, f.size) {
-			t.Fatal("admits() = true immediately after a piece became overdue; want false")
+			t.Fatal("send window allows sending to a peer whose piece just became overdue; want sends paused")
 		}
 
 		time.Sleep(overduePause)
 		if !w.admits(f.node, (minWindow / 2)) {
-			t.Errorf("admits() = false when a piece has been overdue for %v; want true", overduePause)
+			t.Errorf("send window still blocks a peer %v after its piece became overdue; want sends allowed",
+				overduePause)
 		}
 	})
 }

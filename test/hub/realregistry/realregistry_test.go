@@ -127,14 +127,14 @@ func TestSystemHubProxiesRealRegistry(t *testing.T) {
 	for name, image := range byTag {
 		resp, body := get(t, base+"/v2/library/app/manifests/"+name, "Accept", image.MediaType)
 		if !bytes.Equal(body, image.Raw) || resp.Header.Get("Content-Type") != image.MediaType {
-			t.Errorf("%s: GET manifest %s returned type %s, body %.200q; want the pushed manifest with type %s",
+			t.Errorf("registry %s returned manifest %s with type %s, body %.200q; want the pushed body and type %s",
 				base, name, resp.Header.Get("Content-Type"), body, image.MediaType)
 		}
 
 		for _, b := range image.Blobs() {
 			_, body := get(t, base+"/v2/library/app/blobs/"+b.Digest.String())
 			if want, err := os.ReadFile(b.Path); err != nil || !bytes.Equal(body, want) {
-				t.Errorf("%s: GET blob %s of image %s returned %d bytes that differ from the file (read error: %v)",
+				t.Errorf("registry %s served blob %s of image %s as %d bytes that differ from the file (error: %v)",
 					base, b.Digest, name, len(body), err)
 			}
 		}

@@ -54,12 +54,12 @@ func checkAtMost(t *testing.T, what string, got, want float64) {
 func checkFetchedOnce(t *testing.T, r sim.Result) {
 	t.Helper()
 	if r.UpstreamRatio != 1 {
-		t.Errorf("upstream bytes / blob size = %.3f; want 1", r.UpstreamRatio)
+		t.Errorf("upstream sent %.3f times the blob size; want exactly 1 copy", r.UpstreamRatio)
 	}
 }
 
 // With up to 32 hosts, the mean pull time is within a few percent of the theoretical minimum.
-func TestPullTimeInSmallFarm(t *testing.T) {
+func TestPullTimeIsNearOptimalInSmallFarm(t *testing.T) {
 	for hosts, limit := range map[int]float64{1: 1.01, 2: 1.01, 3: 1.02, 4: 1.02, 8: 1.03, 32: 1.06} {
 		r := worstRun(t, 5, func(c *sim.Config) { c.Hosts = hosts })
 		checkAtMost(t, "mean pull time / theoretical minimum", r.Mean, limit)
@@ -67,9 +67,9 @@ func TestPullTimeInSmallFarm(t *testing.T) {
 	}
 }
 
-// The pull time stays close to the theoretical minimum with up to 512 hosts. The 10% target applies to a 1 GiB blob,
-// so the run with a 512 MiB blob has a higher limit.
-func TestPullTimeInLargeFarm(t *testing.T) {
+// With up to 512 hosts, the mean pull time is within 10% of the theoretical minimum for a 1 GiB blob, and within 15%
+// for a 512 MiB blob.
+func TestPullTimeIsNearOptimalInLargeFarm(t *testing.T) {
 	r := worstRun(t, 1, func(c *sim.Config) {
 		c.Hosts = testsize.Pick(128, 512)
 		c.Size = 512 << 20
@@ -86,7 +86,7 @@ func TestPullTimeInLargeFarm(t *testing.T) {
 	checkAtMost(t, "control message bytes / piece bytes", r.Overhead, 0.002)
 }
 
-func TestPullTimeWithLimitedBandwidth(t *testing.T) {
+func TestPullTimeIsNearOptimalWithLimitedBandwidth(t *testing.T) {
 	shaped := func(upstream float64) func(*sim.Config) {
 		return func(c *sim.Config) {
 			c.HostRate = 200 * mbit
@@ -101,10 +101,10 @@ func TestPullTimeWithLimitedBandwidth(t *testing.T) {
 		worstRun(t, 10, shaped(200*mbit)).Max, 1.10)
 }
 
-// When the upstream is the bottleneck, the p99 pull time is within 3% of the theoretical minimum. With some seeds, the
-// message that carries the last hash midstate is lost, which delays its receiver and that host's children regardless of
-// scheduling. Each run is therefore allowed one retransmission timeout, and only the median must meet the strict limit.
-func TestPullTimeWithSlowUpstream(t *testing.T) {
+// When the upstream is the bottleneck, the p99 pull time of the median run is within 3% of the theoretical minimum.
+// Other runs may take one retransmission timeout longer, because the simulated network sometimes drops the message
+// that a host needs to verify the end of the blob.
+func TestPullTimeIsNearOptimalWithSlowUpstream(t *testing.T) {
 	for _, rate := range []float64{gbit, 5 * gbit} {
 		for _, hosts := range []int{8, testsize.Pick(24, 64)} {
 			results := runSeeds(t, 3, func(c *sim.Config) {
@@ -126,7 +126,7 @@ func TestPullTimeWithSlowUpstream(t *testing.T) {
 	}
 }
 
-func TestPullTimeWithStaggeredStarts(t *testing.T) {
+func TestPullTimeIsNearOptimalWithStaggeredStarts(t *testing.T) {
 	r := worstRun(t, 2, func(c *sim.Config) {
 		c.Hosts = 64
 		c.Rolling = 40 * time.Millisecond
@@ -135,15 +135,15 @@ func TestPullTimeWithStaggeredStarts(t *testing.T) {
 	checkFetchedOnce(t, r)
 }
 
-// If the blob's owner has already cached it, the other hosts pull it in near-optimal time without using the upstream.
-func TestPullTimeWithCachedBlob(t *testing.T) {
+// If one host has already cached a blob, the other hosts pull it in near-optimal time without using the upstream.
+func TestPullTimeIsNearOptimalForCachedBlob(t *testing.T) {
 	r := worstRun(t, 2, func(c *sim.Config) {
 		c.Hosts = testsize.Pick(32, 64)
 		c.Warm = true
 	})
 	checkAtMost(t, "mean pull time / theoretical minimum", r.Mean, 1.06)
 	if r.UpstreamRatio != 0 {
-		t.Errorf("upstream bytes / blob size = %.3f; want 0", r.UpstreamRatio)
+		t.Errorf("upstream sent %.3f times the size of a cached blob; want no upstream traffic", r.UpstreamRatio)
 	}
 }
 
@@ -181,7 +181,7 @@ func TestPullTimeAfterOwnerFailure(t *testing.T) {
 
 // If a peer crashes, is partitioned or sends corrupt data, the other hosts finish within 30% of the theoretical minimum
 // time, and the blob is still downloaded from the upstream only once (P3).
-func TestPullTimeAfterPeerFailure(t *testing.T) {
+func TestPullTimeIsBoundedAfterPeerFails(t *testing.T) {
 	for _, kind := range []sim.Kind{sim.Kill, sim.Cut, sim.Lie} {
 		for _, at := range []float64{0, 0.5} {
 			r := worstRun(t, 3, func(c *sim.Config) {
@@ -264,7 +264,7 @@ func TestValidateReportsAllErrors(t *testing.T) {
 	}
 }
 
-// The blob's owner completes its download even if several faults are injected into its only peer.
+// In a two-host farm, the upstream download completes even if the other host sends corrupt data and then crashes.
 func TestPullSurvivesRepeatedPeerFaults(t *testing.T) {
 	checkFetchedOnce(t, worstRun(t, 1, func(c *sim.Config) {
 		c.Hosts = 2
