@@ -95,8 +95,8 @@ func TestBootstrapInAnyOrder(t *testing.T) {
 	})
 }
 
-// Servers a and b cannot reach each other, so each sees three servers and has the lowest ID among them. The farm must
-// still bootstrap only one catalog.
+// The farm must bootstrap only one catalog, even if two servers both qualify to create it. Servers a and b cannot reach
+// each other, so each has the lowest ID among the servers that it can see.
 func TestBootstrapWithPartialConnectivity(t *testing.T) {
 	withSeeds(t, 5, func(t *testing.T, n *fakeNetwork) {
 		all := n.addJoiningServers(4)
@@ -148,7 +148,7 @@ func TestBootstrapWaitsForExpectedServers(t *testing.T) {
 	})
 }
 
-func TestJoinGrowsSingleNodeFarm(t *testing.T) {
+func TestJoinAddsVotersToSingleNodeFarm(t *testing.T) {
 	withSeeds(t, 3, func(t *testing.T, n *fakeNetwork) {
 		all := n.addServers(3)
 		all[0].start()
@@ -227,10 +227,10 @@ func TestSplitBrainWithDataRequiresRestore(t *testing.T) {
 				t.Errorf("Status().Problem on the leader of %s = %q; want %q", f.id, got, ErrTwoCatalogs)
 			}
 
-			// HoldsAll must fail, or garbage collection would delete the other catalog's blobs.
+			// Blob reference lookups must fail, or garbage collection would delete the other catalog's blobs.
 			_, err := f.catalog.HoldsAll(t.Context(), []oci.Digest{digestOf("x")}, false)
 			if !errors.Is(err, ErrTwoCatalogs) {
-				t.Errorf("HoldsAll() on %s = %v; want %v", f.id, err, ErrTwoCatalogs)
+				t.Errorf("blob reference lookup on node %s returned error %v; want %v", f.id, err, ErrTwoCatalogs)
 			}
 		}
 

@@ -8,7 +8,7 @@ import (
 )
 
 // The leader removes a pin when it expires. It appends no log entries while the catalog is idle.
-func TestLeaderExpiresPinThenStaysIdle(t *testing.T) {
+func TestLeaderRemovesExpiredPinThenStopsWriting(t *testing.T) {
 	withSeeds(t, 1, func(t *testing.T, n *fakeNetwork) {
 		all := n.addServers(3)
 		for _, f := range all {

@@ -56,7 +56,7 @@ func TestCatalogOverGRPC(t *testing.T) {
 		for _, id := range survivor.voterNodes() {
 			v, err := survivor.catalog.lastStateOf(t.Context(), id, false)
 			if id != leader.id && (err != nil || !v.Written()) {
-				t.Errorf("lastStateOf(%s) error = %v; want nil and a state that contains user data", id, err)
+				t.Errorf("fetching the catalog state from voter %s: error = %v; want a state with user data", id, err)
 			}
 		}
 	})

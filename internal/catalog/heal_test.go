@@ -82,7 +82,7 @@ func zeroed(text string) func([]byte) []byte {
 	}
 }
 
-// secret is the value of the first setting that fill writes.
+// secret is a recognizable setting value. Tests search for it on disk to find the log entry to corrupt.
 const secret = "private repository"
 
 // fill writes several pages of log entries, but too few for a snapshot, and waits until all servers have applied them.
@@ -131,7 +131,7 @@ func eachFault(t *testing.T, faults map[string]fault, test func(*testing.T, *fak
 
 // If the server that bootstrapped the catalog has damaged files when all servers restart, it quarantines the files and
 // rejoins the same catalog with a new replica (P18).
-func TestHealAfterAllServersRestart(t *testing.T) {
+func TestHealReplacesDamagedReplicaAfterFarmRestart(t *testing.T) {
 	eachFault(t, map[string]fault{
 		"missing log":              {logFile, nil},
 		"empty log":                {logFile, emptied},
@@ -211,7 +211,7 @@ func TestHealWaitsForUpToDateQuorum(t *testing.T) {
 
 // A server whose log file is locked forwards reads to the other servers. It keeps its replica, and uses it again when
 // the lock is released (P18).
-func TestHealKeepsReplicaWithLockedLog(t *testing.T) {
+func TestHealKeepsReplicaWhileLogFileIsLocked(t *testing.T) {
 	withNetwork(t, 1, func(t *testing.T, n *fakeNetwork) {
 		all := n.startServers(3)
 		b := all[1]
@@ -238,7 +238,7 @@ func TestHealKeepsReplicaWithLockedLog(t *testing.T) {
 }
 
 // A leader whose log or snapshot files are damaged sends a fresh snapshot to a new server, and keeps its replica (P18).
-func TestHealLeaderSendsFreshSnapshot(t *testing.T) {
+func TestHealDamagedLeaderSendsFreshSnapshot(t *testing.T) {
 	eachFault(t, map[string]fault{
 		"corrupt log entry":       {logFile, flipped(secret)},
 		"zeroed log page":         {logFile, zeroed(secret)},
@@ -265,9 +265,9 @@ func TestHealLeaderSendsFreshSnapshot(t *testing.T) {
 	})
 }
 
-// A follower reads an entry back from disk when the entry is committed, and raft panics if that read fails. The
-// follower must replace its replica instead of crashing (P18).
-func TestHealFollowerWithCorruptPendingEntry(t *testing.T) {
+// A follower must replace its replica instead of crashing if an uncommitted log entry is corrupted on disk (P18). The
+// Raft library reads the entry back when it is committed, and panics if that read fails.
+func TestHealReplacesReplicaWithCorruptUncommittedEntry(t *testing.T) {
 	eachFault(t, map[string]fault{
 		"corrupt log entry": {logFile, flipped("the last value")},
 		"zeroed log page":   {logFile, zeroed("the last value")},
@@ -338,7 +338,7 @@ func TestRestoreSingleServerFromIntactLog(t *testing.T) {
 		a.mustRestore(RestoreOptions{})
 		n.checkFilled(a)
 		if replaces, err := a.catalog.Replaces(t.Context(), old); !replaces || len(a.quarantinedFiles()) != 2 {
-			t.Errorf("Replaces(old catalog) = %v, %v with quarantined files %v; want true and 2 files",
+			t.Errorf("restored catalog replaces the old one = %v (error: %v), quarantined = %v; want true and 2 files",
 				replaces, err, a.quarantinedFiles())
 		}
 	})
@@ -361,7 +361,7 @@ func TestRestorePrefersIntactReplica(t *testing.T) {
 	})
 }
 
-func TestRestoreFailsWhenOnlyLogIsLost(t *testing.T) {
+func TestRestoreFailsIfSingleServerLosesLog(t *testing.T) {
 	withNetwork(t, 1, func(t *testing.T, n *fakeNetwork) {
 		a := n.startServers(1)[0]
 		a.fill()
@@ -395,7 +395,7 @@ func TestHealAgentWithEmptyIdentityFile(t *testing.T) {
 }
 
 // If a write fails just after a follower has truncated its log, the follower restarts its replica and catches up.
-func TestHealWriteFailureAfterLogTruncation(t *testing.T) {
+func TestHealRecoversFromFailedWriteAfterLogTruncation(t *testing.T) {
 	withNetwork(t, 1, func(t *testing.T, n *fakeNetwork) {
 		all := n.startServers(3)
 		a := all[0]

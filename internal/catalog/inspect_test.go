@@ -40,7 +40,7 @@ func TestDecodeEntryDetectsBitFlips(t *testing.T) {
 
 // Log entries written by older releases (without a checksum) and newer releases (with unknown fields) are
 // readable (P8).
-func TestDecodeEntryFromOtherReleases(t *testing.T) {
+func TestDecodeEntrySupportsOlderAndNewerReleases(t *testing.T) {
 	if string(logBucket) != "log.2" || string(stableBucket) != "stable.1" {
 		t.Error("a bbolt bucket was renamed; want log.2 and stable.1, or older releases will see an empty log")
 	}
@@ -58,15 +58,15 @@ func TestDecodeEntryFromOtherReleases(t *testing.T) {
 	}
 }
 
-func TestClassifySystemErrorsAreNotDamage(t *testing.T) {
+func TestOSErrorsAreNotTreatedAsCorruption(t *testing.T) {
 	for _, errno := range []error{syscall.EACCES, syscall.EMFILE, syscall.ENOMEM, syscall.EROFS, syscall.EIO} {
 		if err := classify(logFile, &fs.PathError{Err: errno}); !errors.Is(err, errno) || errors.Is(err, errDamaged) {
-			t.Errorf("classify(%v) = %v; want it to wrap the original error but not errDamaged", errno, err)
+			t.Errorf("OS error %v was classified as %v; want the original error without errDamaged", errno, err)
 		}
 	}
 }
 
-func TestInspectNewerSnapshotIsNotDamage(t *testing.T) {
+func TestInspectDoesNotTreatNewerSnapshotAsCorrupt(t *testing.T) {
 	dir := t.TempDir()
 	store, err := openSnapshots(dir, slog.New(slog.DiscardHandler))
 	must(t, err)
@@ -84,7 +84,7 @@ func TestInspectNewerSnapshotIsNotDamage(t *testing.T) {
 }
 
 // A voter counts toward the quorum only if it is healthy and has applied the leader's entire log in the same term.
-func TestQuorumHasApplied(t *testing.T) {
+func TestQuorumCountsOnlyHealthyUpToDateVoters(t *testing.T) {
 	leader := &catalogpb.HelloReply{Raft: "a", Term: 2, Last: 9, Applied: 9, Servers: []*catalogpb.Server{
 		{Node: "a", Raft: "a", Voter: true},
 		{Node: "b", Raft: "b", Voter: true},
@@ -149,12 +149,13 @@ func TestJoinCreatesLogBeforeSavingIdentity(t *testing.T) {
 
 	err := l.join(t.Context(), identity{Raft: "a", Catalog: "c"})
 	if id, _ := loadIdentity(l.cfg.Dir); err == nil || id.Catalog != "" {
-		t.Errorf("join() = %v with saved identity %+v; want an error and no saved catalog ID", err, id)
+		t.Errorf("joining with an unwritable log returned %v and saved identity %+v; want an error and no catalog ID",
+			err, id)
 	}
 }
 
 // If an identity file has no checksum, an unknown key is treated as corruption.
-func TestReadIdentityWithoutChecksum(t *testing.T) {
+func TestIdentityFileWithoutChecksumRejectsUnknownKeys(t *testing.T) {
 	path := filepath.Join(t.TempDir(), identityFile)
 	for text, want := range map[string]bool{`{"raft":"a","catalog":"c"}`: true, `{"raft":"a","catalof":"c"}`: false} {
 		must(t, os.WriteFile(path, []byte(text), 0o600))
@@ -207,7 +208,7 @@ func TestRestoreKeepsFilesOnIOError(t *testing.T) {
 }
 
 // A gap in the log is harmless if a snapshot covers it, but a corrupt key on the last entry counts as damage.
-func TestInspectLogGapAndCorruptLastKey(t *testing.T) {
+func TestInspectDistinguishesLogGapFromCorruption(t *testing.T) {
 	withNetwork(t, 1, func(t *testing.T, n *fakeNetwork) {
 		a := n.startServers(1)[0]
 		a.fill()
@@ -219,7 +220,7 @@ func TestInspectLogGapAndCorruptLastKey(t *testing.T) {
 		store := openTestLog(t, filepath.Join(a.dir(), logFile))
 		must(t, errors.Join(store.DeleteRange(5, 5), store.SetUint64(appliedKey, 0), store.Close()))
 		if in, err := inspect(a.dir()); err != nil || in.badEntries == nil || in.damage != nil {
-			t.Errorf("inspect() with a gap in the log = %+v, %v; want badEntries set and no damage", in, err)
+			t.Errorf("inspecting a log with a gap returned %+v, %v; want bad entries but no damage reported", in, err)
 		}
 
 		const checksumTag = 0x2d // the first byte after a key
@@ -228,7 +229,7 @@ func TestInspectLogGapAndCorruptLastKey(t *testing.T) {
 		}
 		fault{logFile, lowerKey}.inject(a)
 		if in, err := inspect(a.dir()); err != nil || in.damage == nil {
-			t.Errorf("inspect() with a corrupt last key = %+v, %v; want damage to be reported", in, err)
+			t.Errorf("inspecting a log whose last key is corrupt returned %+v, %v; want damage reported", in, err)
 		}
 	})
 }

@@ -6,8 +6,8 @@ import (
 	"time"
 )
 
-// The old leader's lease lasts much longer than the other servers' election timeout, so it does not notice that it has
-// been replaced. To avoid stale reads, it must confirm its leadership with a quorum instead of trusting its clock.
+// A leader must confirm its leadership with a quorum before serving a read. This test gives the leader a long lease and
+// then isolates it, so that it still considers itself the leader after the other servers elect a new one.
 func TestDeposedLeaderServesNoStaleReads(t *testing.T) {
 	withSeeds(t, 5, func(t *testing.T, n *fakeNetwork) {
 		all := n.addServers(5)

@@ -13,7 +13,8 @@ import (
 	"github.com/pullonce/pullonce/internal/support/dirguard"
 )
 
-// A replica must keep its log for as long as it keeps its name. Otherwise, it could vote twice in one term.
+// A reset must not delete the Raft log until the replica's new identity is saved. Otherwise, the replica would forget
+// its vote and could vote twice in one term under its old identity.
 func TestResetKeepsLogIfIdentitySaveFails(t *testing.T) {
 	dir := t.TempDir()
 	log := filepath.Join(dir, logFile)
@@ -58,11 +59,11 @@ func TestReplicaRejectsReplacedDirectory(t *testing.T) {
 		"writeFirstSnapshot": writeFirstSnapshot(cfg, id, state.NewView()),
 	} {
 		if !errors.Is(err, dirguard.ErrReplaced) {
-			t.Errorf("%s = %v; want ErrReplaced", step, err)
+			t.Errorf("%s returned %v after the data directory was replaced; want ErrReplaced", step, err)
 		}
 	}
 
 	if files, err := os.ReadDir(dir); err != nil || len(files) > 0 {
-		t.Errorf("ReadDir = %v, %v; want no files", files, err)
+		t.Errorf("replacement directory contains %v (error: %v); want no files", files, err)
 	}
 }

@@ -203,7 +203,8 @@ func TestLogStoreLimitsDeletesPerTransaction(t *testing.T) {
 				deleted := min(left, maxDeletes)
 				left -= deleted
 				if more != (left > 0) {
-					t.Fatalf("deleteSome(%d, %d) = %t with %d entries left; want %t", r.low, r.high, more, left, !more)
+					t.Fatalf("deleting entries %d to %d: more = %t with %d entries left to delete; want %t",
+						r.low, r.high, more, left, !more)
 				}
 
 				if r.high < last {

@@ -14,7 +14,7 @@ import (
 
 // Without a quorum, reads fail within two seconds. Once a node has detected the outage, only one request at a time
 // waits for a leader, and the other requests fail immediately.
-func TestOutageFailsRequestBurstQuickly(t *testing.T) {
+func TestOutageFailsSimultaneousReadsQuickly(t *testing.T) {
 	withSeeds(t, 5, func(t *testing.T, n *fakeNetwork) {
 		all := n.addServers(7)
 		for _, f := range all {
@@ -52,7 +52,7 @@ func TestOutageFailsRequestBurstQuickly(t *testing.T) {
 					}
 					if took > limit ||
 						err != nil && !errors.Is(err, ErrNoQuorum) || err == nil && began.Sub(lost) > 3*time.Second {
-						t.Errorf("%v after quorum loss: Tag() on %s = %v after %v; want %v within %v",
+						t.Errorf("%v after quorum loss, a tag lookup on node %s returned %v in %v; want %v within %v",
 							began.Sub(lost), f.id, err, took, ErrNoQuorum, limit)
 					}
 				})
@@ -134,7 +134,7 @@ func TestReadsWaitForElection(t *testing.T) {
 	})
 }
 
-func TestOutageReadsFromMostUpToDateVoter(t *testing.T) {
+func TestOutageServesStaleReadsFromMostUpToDateVoter(t *testing.T) {
 	withSeeds(t, 5, func(t *testing.T, n *fakeNetwork) {
 		all := n.startFarm()
 		leader := n.nodes[n.leaderStatus().Leader]
@@ -159,7 +159,7 @@ func TestOutageReadsFromMostUpToDateVoter(t *testing.T) {
 			}
 
 			if _, _, err := f.catalog.Tag(t.Context(), "r", "t", false); !errors.Is(err, ErrNoQuorum) {
-				t.Errorf("Tag on %s = %v; want %v", f.id, err, ErrNoQuorum)
+				t.Errorf("tag lookup on node %s without a quorum returned %v; want %v", f.id, err, ErrNoQuorum)
 			}
 
 			tag, _, err := f.catalog.Tag(t.Context(), "r", "t", true)
@@ -170,7 +170,7 @@ func TestOutageReadsFromMostUpToDateVoter(t *testing.T) {
 			state := f.catalog.Status().State
 			seen := f.catalog.LeaderSeen()
 			if state != NoQuorum || seen.Sub(lost).Abs() > time.Minute {
-				t.Errorf("%s: state = %q, LeaderSeen() = %v; want %q and a time within 1m of %v",
+				t.Errorf("node %s is in state %q and last saw a leader at %v; want %q and a time within 1m of %v",
 					f.id, state, seen, NoQuorum, lost)
 			}
 		}
@@ -200,15 +200,15 @@ func TestReadsSucceedOnSlowNetwork(t *testing.T) {
 }
 
 // Requests are sent to the leader even if it is missing from an outdated list of voters.
-func TestServersByProgressIncludesLeader(t *testing.T) {
+func TestRoutingIncludesLeaderMissingFromVoterList(t *testing.T) {
 	c := &Catalog{members: &members{}}
 	old := route{leader: "b", servers: []*catalogpb.Server{{Node: "a", Voter: true}}}
 	if got := c.serversByProgress(old); !slices.Contains(got, "b") {
-		t.Errorf("serversByProgress() = %v; want it to include leader b", got)
+		t.Errorf("servers to contact = %v; want the list to include leader b", got)
 	}
 }
 
-func TestIsUnsetDuringOutageChecksUnappliedLog(t *testing.T) {
+func TestOutageFindsSettingInUnappliedLogEntries(t *testing.T) {
 	withSeeds(t, 1, func(t *testing.T, n *fakeNetwork) {
 		all := n.startFarm()
 		leader := n.nodes[n.leaderStatus().Leader]
@@ -228,7 +228,7 @@ func TestIsUnsetDuringOutageChecksUnappliedLog(t *testing.T) {
 		set := leader.catalog.IsUnsetDuringOutage("rights")
 		other := leader.catalog.IsUnsetDuringOutage("other")
 		if set || !other {
-			t.Errorf("IsUnsetDuringOutage() = %v for an existing key, %v for a missing key; want false, true",
+			t.Errorf("during an outage, existing key is unset = %v, missing key is unset = %v; want false, true",
 				set, other)
 		}
 	})
@@ -254,8 +254,8 @@ func TestReadsWaitForVoterDiscovery(t *testing.T) {
 	})
 }
 
-// A node polls for a new leader only every few seconds. A push therefore calls Index before it retries a write, and
-// that call must update the node's route to the leader.
+// A read must make the node discover a new leader immediately, instead of at its next periodic poll. Pushes rely on
+// this by reading the catalog index before they retry a failed write.
 func TestWritesReachNewLeaderAfterRead(t *testing.T) {
 	withSeeds(t, 5, func(t *testing.T, n *fakeNetwork) {
 		all := n.startFarm()

@@ -45,7 +45,8 @@ func (n *fakeNetwork) checkTag(repository, tag, text string) {
 		got, ok, err := f.catalog.Tag(context.Background(), repository, tag, false)
 		want := oci.FromBytes(oci.SHA256, []byte(text))
 		if err != nil || ok != (text != "") || ok && got.Digest != want {
-			n.t.Errorf("Tag(%s, %s) on %s = %v, %v, %v; want the digest of %q", repository, tag, id, got, ok, err, text)
+			n.t.Errorf("tag %s:%s on node %s = %v (found: %v, error: %v); want the digest of %q",
+				repository, tag, id, got, ok, err, text)
 		}
 	}
 }
@@ -88,8 +89,8 @@ func TestQueriesSucceedOnEveryNode(t *testing.T) {
 			err = errors.Join(tagsErr, reposErr, linkErr, holdsErr)
 			if err != nil || !known || len(tags) != 1 || len(repos) != 1 ||
 				!linked || !link.Used || link.Size != 7 || !holds {
-				t.Errorf("%s: error %v, Tags() = %v, %v, Repositories() = %v, RepoLink() = %v, %v, Holds() = %v; "+
-					"want 1 tag, 1 repository, a used link of size 7, and true",
+				t.Errorf("node %s: error %v, tags %v (found: %v), repositories %v, layer link %v (found: %v), "+
+					"manifest exists: %v; want 1 tag, 1 repository, a used link of size 7 and the manifest",
 					f.id, err, tags, known, repos, link, linked, holds)
 			}
 
@@ -100,7 +101,7 @@ func TestQueriesSucceedOnEveryNode(t *testing.T) {
 			err = errors.Join(holdsErr, unusedErr, indexErr)
 			if err != nil || !slices.Equal(held, []bool{true, false, true}) || len(unused) != 1 ||
 				unused[0].Digest != digestOf("loose") || unused[0].Size != 3 || next != nil || index < link.Index {
-				t.Errorf("%s: error %v, HoldsAll() = %v, Unused() = %v, %v, Index() = %d; "+
+				t.Errorf("node %s: error %v, blobs referenced %v, unused blobs %v (cursor: %v), index %d; "+
 					"want [true false true], 1 unused blob of size 3 with no cursor, and an index of at least %d",
 					f.id, err, held, unused, next, index, link.Index)
 			}
@@ -149,7 +150,8 @@ func TestAgentForwardsReadsAndCannotWrite(t *testing.T) {
 		servers[1].crash()
 		time.Sleep(time.Minute)
 		if g, isLocal, err := c.Grant(t.Context(), ""); err != nil || isLocal || !g.Wrong {
-			t.Errorf("Grant() without a quorum = %+v, %v, %v; want a denial from the remaining server", g, isLocal, err)
+			t.Errorf("credential check without a quorum = %+v (local: %v, error: %v); want a denial from a server",
+				g, isLocal, err)
 		}
 		if tag, _, err := c.Tag(t.Context(), "r", "t", true); tag.Digest != digestOf("x") {
 			t.Errorf("stale Tag() without a quorum = %v, %v; want the digest of x", tag, err)

@@ -124,13 +124,14 @@ func TestServerStaysReadyAndWarnsIfPeerIsDown(t *testing.T) {
 		all := n.startServers(3)
 		all[0].crash()
 		if err := all[1].catalog.CanLose("b"); err == nil {
-			t.Error("CanLose(b) immediately after server a crashed = nil; want an error")
+			t.Error("server b is reported as safe to stop just after server a crashed; want an error")
 		}
 
 		time.Sleep(time.Minute)
 		for _, f := range all[1:] {
 			if s := f.catalog.Status(); f.catalog.Ready() != nil || !strings.Contains(s.Problem, "one more server") {
-				t.Errorf("%s: Ready() = %v, Status() = %+v; want nil, and a warning", f.id, f.catalog.Ready(), s)
+				t.Errorf("server %s with a peer down: Ready() = %v, Status() = %+v; want it ready with a warning",
+					f.id, f.catalog.Ready(), s)
 			}
 		}
 
@@ -146,7 +147,7 @@ func TestServerStaysReadyAndWarnsIfPeerIsDown(t *testing.T) {
 	})
 }
 
-func TestDrainAllowsOnlyOneOfThreeServers(t *testing.T) {
+func TestDrainKeepsSecondServerVotingToPreserveQuorum(t *testing.T) {
 	withSeeds(t, 2, func(t *testing.T, n *fakeNetwork) {
 		all := n.startServers(3)
 		first := n.nodes[n.leaderStatus().Leader]
@@ -165,7 +166,7 @@ func TestDrainAllowsOnlyOneOfThreeServers(t *testing.T) {
 		firstErr := first.catalog.CanLose(first.id)
 		secondErr := second.catalog.CanLose(second.id)
 		if secondErr == nil || second.catalog.Status().State != Voter {
-			t.Errorf("CanLose(first) = %v, CanLose(second) = %v; "+
+			t.Errorf("quorum check returned %v for the first draining server and %v for the second; "+
 				"want an error for the second server, which must remain a voter", firstErr, secondErr)
 		}
 	})

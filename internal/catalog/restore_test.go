@@ -116,9 +116,9 @@ func TestRestoreBackupOnNewHosts(t *testing.T) {
 		n.waitReady(fresh...)
 		c := fresh[1].catalog
 
-		// If the empty catalog claimed to replace the old catalog, the old blobs would be garbage collected.
+		// The empty catalog must not claim to replace the old one, or the old blobs would be garbage collected.
 		if replaces, err := c.Replaces(t.Context(), oldID); replaces || err != nil {
-			t.Errorf("Replaces(old catalog) before the restore = %v, %v; want false, nil", replaces, err)
+			t.Errorf("before the restore, new catalog replaces the old one = %v (error: %v); want false", replaces, err)
 		}
 		if _, err := c.Restore(t.Context(), RestoreOptions{}); !errors.Is(err, ErrNothingToRestore) {
 			t.Errorf("Restore without a backup = %v; want %v", err, ErrNothingToRestore)
@@ -133,7 +133,7 @@ func TestRestoreBackupOnNewHosts(t *testing.T) {
 
 		fresh[1].mustRestore(RestoreOptions{Backup: &backup})
 		if replaces, err := c.Replaces(t.Context(), oldID); !replaces || fresh[1].restored != "revoked by b" {
-			t.Errorf("Replaces(old catalog) = %v, %v, attachment = %q; want true and the backup's attachment",
+			t.Errorf("new catalog replaces the old one = %v (error: %v), attachment = %q; want true and b's attachment",
 				replaces, err, fresh[1].restored)
 		}
 
@@ -144,7 +144,7 @@ func TestRestoreBackupOnNewHosts(t *testing.T) {
 	})
 }
 
-func TestRestoreAfterSetAside(t *testing.T) {
+func TestRestoreRecoversCatalogThatWasSetAside(t *testing.T) {
 	withSeeds(t, 2, func(t *testing.T, n *fakeNetwork) {
 		all := n.startServers(3)
 		all[0].mustPush("x")
@@ -199,9 +199,9 @@ func TestRestoreBacksUpReplacedCatalog(t *testing.T) {
 	})
 }
 
-// A catalog is set aside twice if a server is given the wrong token, the operator starts an empty catalog, a user
-// pushes to it, and the token is then corrected. Both catalogs must be kept as backups.
-func TestSetAsideTwiceKeepsBothCatalogs(t *testing.T) {
+// SetAside backs up the catalog before resetting it, and a second call must not overwrite the first backup. Two calls
+// occur when a server is started with the wrong farm token and the token is later corrected.
+func TestSetAsideDoesNotOverwriteEarlierBackup(t *testing.T) {
 	withSeeds(t, 1, func(t *testing.T, n *fakeNetwork) {
 		f := n.startServers(1)[0]
 		f.expect = 1
@@ -231,7 +231,7 @@ func TestSetAsideTwiceKeepsBothCatalogs(t *testing.T) {
 	})
 }
 
-func TestJoinActiveFarmAfterSetAside(t *testing.T) {
+func TestJoinSucceedsAfterLocalCatalogIsSetAside(t *testing.T) {
 	withSeeds(t, 2, func(t *testing.T, n *fakeNetwork) {
 		all := n.startServers(3)
 		all[0].mustPush("x")

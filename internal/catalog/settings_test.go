@@ -53,7 +53,8 @@ func TestSwapSettingRaceHasOneWinner(t *testing.T) {
 			for _, f := range all {
 				value, at, err := f.catalog.SettingAt(t.Context(), "k", false)
 				if err != nil || at != index || string(value) != all[winner].id {
-					t.Errorf("SettingAt on %s = %q, %d, %v; want %s, %d", f.id, value, at, err, all[winner].id, index)
+					t.Errorf("setting on node %s = %q at index %d (error: %v); want %s at index %d",
+						f.id, value, at, err, all[winner].id, index)
 				}
 			}
 		}

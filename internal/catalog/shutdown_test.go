@@ -10,7 +10,7 @@ import (
 	"github.com/hashicorp/raft"
 )
 
-// Raft never completes a write that is queued after it has shut down. Waiting for such a write must not block.
+// Waiting for a write must not block after shutdown, even though the Raft library never completes such a write.
 func TestShutdownUnblocksPendingWrites(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		conf := raft.DefaultConfig()
@@ -32,7 +32,7 @@ func TestShutdownUnblocksPendingWrites(t *testing.T) {
 		cancel()
 		for range 50 { // about half of the writes are queued despite the shutdown
 			if err := futureError(ctx, r.Apply(nil, 0)); !errors.Is(err, raft.ErrRaftShutdown) {
-				t.Fatalf("futureError() = %v; want %v", err, raft.ErrRaftShutdown)
+				t.Fatalf("write after shutdown returned %v; want %v", err, raft.ErrRaftShutdown)
 			}
 		}
 	})
@@ -44,7 +44,7 @@ func TestShutdownFailsReadsImmediately(t *testing.T) {
 		reject := func(func()) bool { return false }
 		for range 2 { // synctest reports a deadlock if either call blocks
 			if _, err := b.wait(t.Context(), reject, nil); !errors.Is(err, ErrNoQuorum) {
-				t.Errorf("wait = %v; want ErrNoQuorum", err)
+				t.Errorf("read after shutdown returned %v; want ErrNoQuorum", err)
 			}
 		}
 	})

@@ -35,7 +35,7 @@ func TestStableStoreRetriesOnFullDisk(t *testing.T) {
 			t.Errorf("SetUint64() = %v after %v; want nil after 1m", err, time.Since(start))
 		}
 		if got, err := disk.GetUint64([]byte("term")); err != nil || got != 7 {
-			t.Errorf("GetUint64 = %d, %v; want 7", got, err)
+			t.Errorf("stored term = %d (error: %v); want 7", got, err)
 		}
 
 		s.StableStore = fullDisk{raft.NewInmemStore(), time.Now().Add(time.Hour)}

@@ -65,7 +65,7 @@ func TestStreamRejectsSpoofedSender(t *testing.T) {
 			}
 
 			if err := <-done; (err != nil) != wantRejected || (reply.GetRefusal() != "") != wantRejected {
-				t.Errorf("receive() from %q claiming to be node a = %v, reason %q; want rejected = %t",
+				t.Errorf("handshake from peer %q claiming to be node a: error = %v, reason = %q; want rejected = %t",
 					id, err, reply.GetRefusal(), wantRejected)
 			}
 		})

@@ -15,7 +15,7 @@ import (
 	catalogpb "github.com/pullonce/pullonce/proto/catalog"
 )
 
-func TestStreamRejectsMismatchedPreface(t *testing.T) {
+func TestStreamRejectsMismatchedHandshake(t *testing.T) {
 	valid := &catalogpb.Preface{Protocol: 1, Catalog: "c", FromNode: "a", FromRaft: "ra", ToNode: "b", ToRaft: "rb"}
 	for name, row := range map[string]struct {
 		change func(p *catalogpb.Preface)
@@ -58,14 +58,14 @@ func TestStreamRejectsMismatchedPreface(t *testing.T) {
 				err := <-done
 				if got := reply.GetRefusal(); (row.want == "") != (got == "") ||
 					!strings.Contains(got, row.want) || (err != nil) != (row.want != "") {
-					t.Errorf("rejection reason = %q, receive() = %v; want reason %q", got, err, row.want)
+					t.Errorf("handshake rejection reason = %q (error: %v); want reason %q", got, err, row.want)
 				}
 			})
 		})
 	}
 }
 
-func TestStreamTimesOutWithoutPreface(t *testing.T) {
+func TestStreamTimesOutWithoutHandshake(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		here, there := net.Pipe()
 		defer here.Close()
@@ -73,7 +73,7 @@ func TestStreamTimesOutWithoutPreface(t *testing.T) {
 		start := time.Now()
 		err := receive(t.Context(), there, time.Second, func() *streamLayer { return nil })
 		if took := time.Since(start); !errors.Is(err, os.ErrDeadlineExceeded) || took != time.Second {
-			t.Errorf("receive = %v after %v; want a timeout after 1s", err, took)
+			t.Errorf("accepting a stream that sends nothing returned %v after %v; want a timeout after 1s", err, took)
 		}
 	})
 }

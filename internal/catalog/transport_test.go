@@ -112,7 +112,7 @@ func (f follower) send(b batch) (accepted bool) {
 	return reply.Success
 }
 
-func TestFollowerChecksOnlyEntriesAfterSnapshot(t *testing.T) {
+func TestFollowerSkipsEntriesCoveredBySnapshot(t *testing.T) {
 	type result struct {
 		accepted                bool
 		last, lastTerm, applied uint64
@@ -143,7 +143,7 @@ func TestFollowerChecksOnlyEntriesAfterSnapshot(t *testing.T) {
 					t.Fatal(err)
 				}
 				if got := (result{accepted, last.Index, last.Term, f.AppliedIndex()}); got != c.want {
-					t.Errorf("send(%+v) = %+v; want %+v", c.batch, got, c.want)
+					t.Errorf("follower state after AppendEntries request %+v = %+v; want %+v", c.batch, got, c.want)
 				}
 			})
 		})
@@ -169,7 +169,7 @@ func TestFollowerIgnoresOlderSnapshot(t *testing.T) {
 	})
 }
 
-func TestFollowerCatchesUpWithLogBehindSnapshot(t *testing.T) {
+func TestFollowerCatchesUpWhenLogEndsBeforeSnapshot(t *testing.T) {
 	withFollower(t, func(t *testing.T, f follower) {
 		f.send(batch{term: 2, first: 1, last: 3})
 		f.install(2, 10)
@@ -183,7 +183,7 @@ func TestFollowerCatchesUpWithLogBehindSnapshot(t *testing.T) {
 	})
 }
 
-func TestFollowerSnapshotReplacesConflictingLog(t *testing.T) {
+func TestFollowerReplacesConflictingLogWithSnapshot(t *testing.T) {
 	for _, last := range []uint64{15, 18} {
 		withFollower(t, func(t *testing.T, f follower) {
 			f.send(batch{term: 2, first: 1, last: last})
@@ -208,7 +208,7 @@ func TestFollowerKeepsLogAfterFailedOverwrite(t *testing.T) {
 		f.send(batch{term: 3, first: 11, last: 11})
 		f.store.beforeWrite = nil
 
-		// The first leader is elected again, and continues after the entries that the follower has deleted.
+		// The leader of term 2 is re-elected and sends entry 13, unaware that the follower deleted entries 11 and 12.
 		q := &raft.AppendEntriesRequest{
 			RPCHeader:    leaderHeader,
 			Term:         4,

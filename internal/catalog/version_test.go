@@ -55,7 +55,7 @@ func TestAgentDetectsChangesWithoutPolling(t *testing.T) {
 	})
 }
 
-func TestAgentPollsIfNoVersionIsAnnounced(t *testing.T) {
+func TestAgentPollsIfLeaderAnnouncesNoCatalogVersion(t *testing.T) {
 	withSeeds(t, 1, func(t *testing.T, n *fakeNetwork) {
 		agent := n.startWithAgent()
 		n.running(n.leaderStatus().Leader).catalogVersion.Store(0)
@@ -68,12 +68,12 @@ func TestAgentPollsIfNoVersionIsAnnounced(t *testing.T) {
 	})
 }
 
-func TestLeaderAnnouncesPlanChanges(t *testing.T) {
+func TestLeaderAnnouncesNewPlanWhenImageIsPinned(t *testing.T) {
 	withSeeds(t, 1, func(t *testing.T, n *fakeNetwork) {
 		agent := n.startWithAgent()
 		old, err := agent.catalog.Plan(t.Context(), nil)
 		if err != nil || !agent.catalog.AnnouncesPlan(old.Hash) {
-			t.Fatalf("initial Plan() error = %v; want nil and a plan that the leader announces", err)
+			t.Fatalf("fetching the initial plan: error = %v; want a plan whose hash the leader announces", err)
 		}
 
 		pin := PutPin{Name: "docker.io/library/app:1", Digest: digestOf("x")}
@@ -85,7 +85,7 @@ func TestLeaderAnnouncesPlanChanges(t *testing.T) {
 		})
 
 		if now, err := agent.catalog.Plan(t.Context(), old.Hash); err != nil || !agent.catalog.AnnouncesPlan(now.Hash) {
-			t.Errorf("Plan() error after PutPin = %v; want nil and a plan that the leader announces", err)
+			t.Errorf("fetching the plan after pinning: error = %v; want a plan that the leader announces", err)
 		}
 	})
 }

@@ -11,7 +11,7 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// plan chooses the next change toward the target number of voters, but never a change that would lose the quorum.
+// The leader moves toward the target number of voters one change at a time, and never in a way that loses the quorum.
 func TestPlanVoterChanges(t *testing.T) {
 	voterIn := func(zone, node string) replicaStatus {
 		return replicaStatus{
@@ -74,7 +74,7 @@ func TestPlanVoterChanges(t *testing.T) {
 		},
 	} {
 		if got := plan(row.servers); got != row.want {
-			t.Errorf("%s: plan = %v; want %v", name, got, row.want)
+			t.Errorf("%s: planned voter change = %v; want %v", name, got, row.want)
 		}
 	}
 }
@@ -274,7 +274,7 @@ func TestFormerVotersCannotElectLeader(t *testing.T) {
 	})
 }
 
-func TestServerStaysListedUntilReplaced(t *testing.T) {
+func TestCrashedServerStaysListedUntilReplaced(t *testing.T) {
 	withSeeds(t, 2, func(t *testing.T, n *fakeNetwork) {
 		all := n.startServers(4)
 		leader := n.nodes[n.leaderStatus().Leader]

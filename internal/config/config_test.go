@@ -211,7 +211,7 @@ func TestDocsListBuiltinUpstreams(t *testing.T) {
 	}
 }
 
-func TestLoadOverridesBuiltinUpstreams(t *testing.T) {
+func TestLoadExplicitUpstreamOverridesBuiltin(t *testing.T) {
 	const text = `{builtin_upstreams: [ghcr.io, quay.io], upstreams: {quay.io: {}, us-docker.pkg.dev: {}}}`
 	builtin := map[string]bool{}
 	for name, u := range load(t, config.Sources{File: file(t, text)}).Node.Mirror.Upstreams {
@@ -444,7 +444,7 @@ func TestLoadRejectsSizeWithoutUnit(t *testing.T) {
 	}
 }
 
-func TestLoadValidatesHostedPrefixAndImages(t *testing.T) {
+func TestLoadValidatesHostedPrefixAndImageNames(t *testing.T) {
 	for text, want := range map[string]string{
 		"hosted: {prefix: images.corp.example}":               "",
 		"warm: {keep: [nginx, 'example.com/a/b:1']}":          "",
@@ -463,7 +463,7 @@ func TestLoadValidatesHostedPrefixAndImages(t *testing.T) {
 	} {
 		_, err := config.Load(config.Sources{File: file(t, text)})
 		if want == "" && err != nil || want != "" && (err == nil || !strings.Contains(err.Error(), want)) {
-			t.Errorf("Load(%q) = %v; want %q", text, err, want)
+			t.Errorf("Load(%q) = %v; want an error containing %q (or nil if that is empty)", text, err, want)
 		}
 	}
 }

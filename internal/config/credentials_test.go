@@ -117,7 +117,7 @@ func TestLoadRejectsInvalidCredentialRules(t *testing.T) {
 	}
 }
 
-func TestLoadSharedAcceptsBoolOrPatterns(t *testing.T) {
+func TestLoadAcceptsBoolOrPatternsForSharedSetting(t *testing.T) {
 	for text, want := range map[string][]auth.Pattern{
 		"true":                  patterns(t, "*"),
 		"false":                 {},

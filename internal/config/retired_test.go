@@ -27,15 +27,16 @@ func TestRetiredKeyCausesWarning(t *testing.T) {
 	for text, environ := range map[string][]string{"old: {size: 1}": nil, "old.size: 1": nil, "": {"P2PD_OLD_SIZE=1"}} {
 		warnings, err := readWithRetired(t, text, environ...)
 		if err != nil || len(warnings) != 1 || warnings[0].Text != "has no effect" {
-			t.Errorf("read(%q, %q) = warnings %v, %v; want one warning", text, environ, warnings, err)
+			t.Errorf("loading file %q with environment %q produced warnings %v (error: %v); want one warning",
+				text, environ, warnings, err)
 		}
 	}
 }
 
-func TestRetiredSecurityKeyOrUnknownKeyFails(t *testing.T) {
+func TestRetiredSecurityKeysAndUnknownKeysAreRejected(t *testing.T) {
 	for text, want := range map[string]string{"old: {colour: red}": "unknown key", "trust: {old: 1}": "use a token"} {
 		if _, err := readWithRetired(t, text); err == nil || !strings.Contains(err.Error(), want) {
-			t.Errorf("read(%q) = %v; want an error containing %q", text, err, want)
+			t.Errorf("loading configuration %q returned %v; want an error containing %q", text, err, want)
 		}
 	}
 }

@@ -69,7 +69,7 @@ func TestLoadTLSAndAdminTokenFiles(t *testing.T) {
 	}
 }
 
-func TestLoadRequiresTLSModeForNonLoopback(t *testing.T) {
+func TestLoadRequiresTLSModeForNonLoopbackAddress(t *testing.T) {
 	for _, listen := range []string{"0.0.0.0:5000", "10.0.0.5:5000", "[::]:5000", "127.0.0.1:5000, 10.0.0.5:5000"} {
 		s := config.Sources{File: file(t, "registry: {listen: ["+strings.ReplaceAll(`"`+listen+`"`, ", ", `", "`)+"]}")}
 		_, err := config.Load(s)

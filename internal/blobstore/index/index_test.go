@@ -68,7 +68,7 @@ func TestIndexKeepsValuesAcrossFlushAndRestart(t *testing.T) {
 	}
 }
 
-func TestIndexFallsBackToMemory(t *testing.T) {
+func TestIndexUsesMemoryUntilFileCanBeOpened(t *testing.T) {
 	dir := filepath.Join(t.TempDir(), "missing")
 	x, err := index.Open(filepath.Join(dir, "index.db"), slog.New(slog.DiscardHandler), func() {})
 	if err == nil {

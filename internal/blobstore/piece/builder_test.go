@@ -31,12 +31,12 @@ func TestListBuilderProducesValidList(t *testing.T) {
 			l, err := builder.List("n1")
 			if err != nil ||
 				l.Known() != l.Count() || l.Digest() != oci.FromBytes(algorithm, data) || l.Size() != int64(size) {
-				t.Fatalf("List for a %d-byte blob = %v, %v; want a complete list matching the blob", size, l, err)
+				t.Fatalf("piece list of a %d-byte blob = %v, %v; want a complete list matching the blob", size, l, err)
 			}
 
 			for i := range l.Count() {
 				if err := l.Check(i, pieceData(l, data, i)); err != nil {
-					t.Errorf("%s, %d bytes: Check(%d) = %v; want nil", algorithm, size, i, err)
+					t.Errorf("%s blob of %d bytes: verifying piece %d failed: %v", algorithm, size, i, err)
 				}
 			}
 		}
@@ -64,7 +64,7 @@ func TestListBuilderGrowsPieceSizeAbove4GiB(t *testing.T) {
 		off, n := l.Bounds(i)
 		at := off % int64(len(block))
 		if err := l.Check(i, block[at:at+n]); err != nil {
-			t.Errorf("Check(%d) = %v; want nil", i, err)
+			t.Errorf("verifying piece %d failed: %v", i, err)
 		}
 	}
 }

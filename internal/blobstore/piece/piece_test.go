@@ -25,7 +25,7 @@ func completeList(t *testing.T, algorithm string, data []byte, pieceSize int64) 
 	h := piece.NewHasher(l)
 	for i := range l.Count() {
 		if err := h.Piece(pieceData(l, data, i)); err != nil {
-			t.Fatalf("Piece(%d) = %v; want nil", i, err)
+			t.Fatalf("hashing piece %d failed: %v", i, err)
 		}
 	}
 	return l
@@ -43,7 +43,7 @@ func TestCheckAcceptsPiecesInAnyOrder(t *testing.T) {
 			l := completeList(t, algorithm, data, 1024)
 			for _, i := range rand.Perm(l.Count()) {
 				if err := l.Check(i, pieceData(l, data, i)); err != nil {
-					t.Errorf("%s of %d bytes: Check(%d) = %v; want nil", algorithm, size, i, err)
+					t.Errorf("%s blob of %d bytes: verifying piece %d failed: %v", algorithm, size, i, err)
 				}
 			}
 		}
@@ -64,8 +64,9 @@ func TestCheckRejectsOnlyCorruptPiece(t *testing.T) {
 	}
 }
 
-// A piece list built from forged data fails at the last piece, which is verified against the blob's digest (P2).
-func TestCheckRejectsForgedListAtLastPiece(t *testing.T) {
+// A peer cannot hide a modified blob by computing the piece hashes from the modified data, because the last piece is
+// verified against the blob's digest (P2).
+func TestCheckDetectsForgedHashesAtLastPiece(t *testing.T) {
 	data, forged := randomBytes(10_000), randomBytes(10_000)
 	forged[77] ^= 1
 	l := piece.Issue(oci.FromBytes(oci.SHA256, data), int64(len(data)), 1024, "liar")
@@ -74,13 +75,13 @@ func TestCheckRejectsForgedListAtLastPiece(t *testing.T) {
 	for i := range l.Count() {
 		err := h.Piece(pieceData(l, forged, i))
 		if last := i == l.Count()-1; last != (err != nil) {
-			t.Fatalf("Piece(%d) = %v; want an error only for the last piece", i, err)
+			t.Fatalf("hashing piece %d of a modified blob returned %v; want an error only for the last piece", i, err)
 		}
 	}
 
 	for i := range l.Count() {
 		if err := l.Check(i, pieceData(l, forged, i)); (err != nil) != (i == l.Count()-1) {
-			t.Errorf("Check(%d) = %v; want an error only for the last piece", i, err)
+			t.Errorf("verifying piece %d of a modified blob returned %v; want an error only for the last piece", i, err)
 		}
 	}
 }
@@ -92,13 +93,14 @@ func TestListExtendValidatesHashStates(t *testing.T) {
 	l := completeList(t, oci.SHA256, data, 1024)
 	other, err := piece.FromHeader(l.Header())
 	if err != nil || other.ID() != l.ID() || other.Known() != 0 {
-		t.Fatalf("FromHeader: ID = %v, Known = %d, error = %v; want %v, 0, nil", other.ID(), other.Known(), err, l.ID())
+		t.Fatalf("list created from a header has ID %v and %d known pieces (error: %v); want ID %v and no pieces",
+			other.ID(), other.Known(), err, l.ID())
 	}
 
 	grown := other.Grown()
 	states := l.Midstates(1)
 	if err := other.Extend(1, states[:3*32]); err != nil || other.Known() != 3 {
-		t.Fatalf("Extend with 3 hash states: Known = %d, error = %v; want 3, nil", other.Known(), err)
+		t.Fatalf("list has %d known pieces after adding 3 hash states (error: %v); want 3", other.Known(), err)
 	}
 	select {
 	case <-grown:
@@ -117,7 +119,7 @@ func TestListExtendValidatesHashStates(t *testing.T) {
 	}
 
 	if err := other.Extend(2, states[32:]); err != nil || other.Known() != l.Count() {
-		t.Fatalf("Extend to the last piece: Known = %d, error = %v; want %d, nil", other.Known(), err, l.Count())
+		t.Fatalf("fully extended list has %d known pieces (error: %v); want %d", other.Known(), err, l.Count())
 	}
 	if err := other.Extend(l.Count(), states[:32]); err == nil {
 		t.Error("Extend past the last piece = nil; want an error")
@@ -137,11 +139,11 @@ func TestHasherResumesAtAnyPiece(t *testing.T) {
 
 		h := piece.NewHasher(resumed)
 		if h.Next() != k {
-			t.Fatalf("Next() = %d; want %d", h.Next(), k)
+			t.Fatalf("hasher resumed at piece %d; want piece %d", h.Next(), k)
 		}
 		for i := k; i < l.Count(); i++ {
 			if err := h.Piece(pieceData(l, data, i)); err != nil {
-				t.Fatalf("after resuming at piece %d: Piece(%d) = %v; want nil", k, i, err)
+				t.Fatalf("after resuming at piece %d, hashing piece %d failed: %v", k, i, err)
 			}
 		}
 	}
@@ -149,7 +151,7 @@ func TestHasherResumesAtAnyPiece(t *testing.T) {
 
 // The expected state is the intermediate hash value H(1) from NIST's two-block SHA-256 example for FIPS 180-4
 // (SHA256.pdf, message "abcdbcde…nopq").
-func TestMidstateMatchesNISTVector(t *testing.T) {
+func TestIntermediateHashStateMatchesNISTVector(t *testing.T) {
 	want := []byte{
 		0x85, 0xe6, 0x55, 0xd6, 0x41, 0x7a, 0x17, 0x95, 0x33, 0x63, 0x37, 0x6a, 0x62, 0x4c, 0xde, 0x5c,
 		0x76, 0xe0, 0x95, 0x89, 0xca, 0xc5, 0xf8, 0x11, 0xcc, 0x4b, 0x32, 0xc1, 0xf2, 0x0e, 0x53, 0x3a,

@@ -68,7 +68,7 @@ func TestApplySkipsMalformedEntry(t *testing.T) {
 	s.index++
 	r := s.Apply(&raft.Log{Index: s.index, Data: []byte("\xffno command")}).(Result)
 	if !errors.Is(r.Err, ErrCommandInvalid) || r.Index != s.index {
-		t.Errorf("Apply = %+v; want ErrCommandInvalid", r)
+		t.Errorf("applying a malformed log entry returned %+v; want ErrCommandInvalid", r)
 	}
 	if v := s.View(); v.Index() != s.index || before.Index() != s.index-1 || s.Health() != nil {
 		t.Errorf("Index() = %d, Health() = %v; want %d, nil", v.Index(), s.Health(), s.index)
@@ -110,7 +110,7 @@ func TestApplyHaltsOnUnsupportedCommand(t *testing.T) {
 			t.Errorf("Index() = %d; want 1 and no later commands applied", v.Index())
 		}
 
-		// A snapshot would allow raft to discard the entries that were never applied.
+		// Taking a snapshot must fail, or Raft would discard the log entries that were never applied.
 		if _, err := s.Snapshot(); !errors.Is(err, oci.ErrUnsupported) {
 			t.Errorf("Snapshot() = %v; want ErrUnsupported", err)
 		}

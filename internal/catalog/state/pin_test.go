@@ -5,7 +5,7 @@ import (
 	"time"
 )
 
-func TestPinExpiresByCommandTimestamp(t *testing.T) {
+func TestPinExpiryUsesCommandTimestamps(t *testing.T) {
 	s := newScript(t)
 	until := s.now.Add(10 * time.Second)
 	s.must(PutPin{"nginx:1", blob("x"), until})

@@ -154,7 +154,7 @@ func TestReplayIsDeterministic(t *testing.T) {
 	}
 }
 
-func TestDerivedStateStaysConsistent(t *testing.T) {
+func TestReferenceCountsStayConsistent(t *testing.T) {
 	for seed := range testsize.Pick[uint64](15, 50) {
 		m := NewMachine()
 		for _, entry := range newGenerator(seed).log(200) {

@@ -70,7 +70,7 @@ func heapBytes() int64 {
 	return int64(stats.HeapAlloc)
 }
 
-func TestLargeCatalogMemoryAndRestoreTime(t *testing.T) {
+func TestLargeCatalogStaysWithinMemoryAndTimeLimits(t *testing.T) {
 	const tags = 10
 	repositories := testsize.Pick(400, 2000)
 

@@ -135,7 +135,7 @@ func TestPutManifestRequiresChildManifests(t *testing.T) {
 	s.must(index)
 }
 
-func TestApplyMissingTargetReturnsNotFound(t *testing.T) {
+func TestApplyReturnsNotFoundForMissingObject(t *testing.T) {
 	s := newScript(t)
 	s.must(image("other", "m"))
 	if r := s.do(PutTag{"app", "1", blob("m")}); !errors.Is(r.Err, oci.ErrNotFound) {
@@ -231,7 +231,7 @@ func TestDeleteManifestRemovesTags(t *testing.T) {
 	s.must(PutTag{"app", "4", blob("m")})
 	s.must(PutTag{"app", "1", blob("n")})
 	if got := s.View().TagsOf("app", blob("m")); !slices.Equal(got, []string{"3", "4"}) {
-		t.Errorf("TagsOf(m) = %q; want 3 and 4", got)
+		t.Errorf("tags pointing to manifest m = %q; want [3 4]", got)
 	}
 
 	s.must(DeleteManifest{"app", blob("m")})
@@ -284,7 +284,7 @@ func TestReferrersFilteredByRepositoryAndType(t *testing.T) {
 	}
 }
 
-func TestBlobHeldUntilLastReferenceRemoved(t *testing.T) {
+func TestBlobIsKeptUntilLastReferenceIsRemoved(t *testing.T) {
 	s := newScript(t)
 	s.must(AddRepoLink{"a", blob("x"), 1})
 	s.must(AddRepoLink{"a", blob("x"), 1})
@@ -308,19 +308,19 @@ func TestBlobHeldUntilLastReferenceRemoved(t *testing.T) {
 	}
 }
 
-func TestRemoveRepoLinkHonorsIfUnused(t *testing.T) {
+func TestRemoveRepoLinkIfUnusedKeepsReferencedBlob(t *testing.T) {
 	s := newScript(t)
 	s.must(AddRepoLink{"app", blob("layer"), 5})
 	s.must(image("app", "m", blob("layer")))
 
 	removeIfUnused := RemoveRepoLink{Repository: "app", Digest: blob("layer"), IfUnused: true}
 	if r := s.do(removeIfUnused); !errors.Is(r.Err, ErrInUse) {
-		t.Errorf("RemoveRepoLink = %v; want ErrInUse", r.Err)
+		t.Errorf("unlinking a referenced blob with IfUnused set returned %v; want ErrInUse", r.Err)
 	}
 
 	s.must(RemoveRepoLink{Repository: "app", Digest: blob("layer")})
 	if s.View().Linked("app", blob("layer")) {
-		t.Error("Linked() after an unconditional RemoveRepoLink = true; want false")
+		t.Error("blob is still linked after an unconditional RemoveRepoLink; want it unlinked")
 	}
 
 	s.must(AddRepoLink{"app", blob("layer"), 5})
@@ -340,7 +340,7 @@ func TestRemoveRepoLinkRejectsStaleIndex(t *testing.T) {
 
 	u := RemoveRepoLink{Repository: "app", Digest: blob("layer"), IfUnused: true, IfIndex: old.Index}
 	if r := s.do(u); !errors.Is(r.Err, ErrChanged) {
-		t.Errorf("RemoveRepoLink = %v; want ErrChanged", r.Err)
+		t.Errorf("unlinking a blob with an outdated index returned %v; want ErrChanged", r.Err)
 	}
 
 	link, _ := s.View().RepoLink("app", blob("layer"))
@@ -364,6 +364,6 @@ func TestPutManifestRetainsOptionalLayers(t *testing.T) {
 	}
 
 	if s.View().Holds(blob("never")) {
-		t.Error("Holds(optional layer that was never pushed) = true; want false")
+		t.Error("catalog contains an optional layer that was never pushed; want it absent")
 	}
 }

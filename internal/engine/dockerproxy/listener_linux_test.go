@@ -9,8 +9,8 @@ import (
 	"testing"
 )
 
-// A failed socket owner lookup returns UID 0, which is also the UID that the proxy serves. The listener must still
-// reject the connection (P6).
+// The listener must reject a connection whose owner cannot be determined (P6). A failed lookup returns UID 0, which
+// must not be mistaken for root, the only user allowed to connect.
 func TestListenerRejectsUnknownSocketOwner(t *testing.T) {
 	socket, err := net.ListenTCP("tcp4", &net.TCPAddr{IP: net.IPv4(127, 0, 0, 1)})
 	if err != nil {

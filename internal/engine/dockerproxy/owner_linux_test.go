@@ -6,9 +6,9 @@ import (
 	"testing"
 )
 
-// The kernel attributes a closed socket to root. If socketOwner trusted that, any user could impersonate root by
-// sending a request and closing the socket before the check.
-func TestSocketOwnerRequiresOpenSocket(t *testing.T) {
+// Looking up the owner of a closed socket must fail, because the kernel attributes closed sockets to root. Otherwise,
+// any user could impersonate root by sending a request and closing the socket before the lookup.
+func TestSocketOwnerLookupRequiresOpenSocket(t *testing.T) {
 	listener, err := net.Listen("tcp4", "127.0.0.1:0")
 	if err != nil {
 		t.Fatal(err)

@@ -228,7 +228,7 @@ func mustServe(t *testing.T, client *http.Transport, method, url, accept, want s
 	response, _, err := send(client, method, url, accept)
 	check(t, err)
 	if got := response.Header.Get("Served"); got != want {
-		t.Errorf("%s %s: Served header = %q (status %d); want %q", method, url, got, response.StatusCode, want)
+		t.Errorf("%s %s: receiving server echoed %q (status %d); want %q", method, url, got, response.StatusCode, want)
 	}
 	return response
 }
@@ -237,7 +237,7 @@ func isIntercepted(response *http.Response) bool {
 	return strings.HasPrefix(response.TLS.PeerCertificates[0].Subject.CommonName, "Pullonce")
 }
 
-func TestProxySendsPullsToNodeWithToken(t *testing.T) {
+func TestProxyForwardsPullsAndCredentialsToNode(t *testing.T) {
 	client := newFixture(t).start(t)
 	for _, row := range []struct{ method, path, accept, query string }{
 		{"HEAD", "/v2/team/app/manifests/1", pullAccept, "?ns=example.com"},
@@ -252,7 +252,7 @@ func TestProxySendsPullsToNodeWithToken(t *testing.T) {
 
 // The registry receives requests that are not part of a pull, and pulls that the node rejects. It checks the client's
 // token itself, so the fallback never exposes a private image (P6).
-func TestProxySendsOtherRequestsToRegistry(t *testing.T) {
+func TestProxySendsNonPullsAndFailedPullsToRegistry(t *testing.T) {
 	client := newFixture(t).start(t)
 	for _, row := range []struct{ method, path, accept string }{
 		{"GET", "/v2/", ""},
@@ -301,7 +301,7 @@ func TestProxyReportsUnreachableRegistry(t *testing.T) {
 	}
 }
 
-func TestProxySendsHostedRequestsOnlyToNode(t *testing.T) {
+func TestProxySendsHostedImageRequestsOnlyToNode(t *testing.T) {
 	f := newFixture(t)
 	client := f.start(t)
 
@@ -325,7 +325,7 @@ func TestProxySendsHostedRequestsOnlyToNode(t *testing.T) {
 	wantRejected("https://farm.internal/v2/a/manifests/1", http.StatusBadGateway)
 }
 
-func TestProxyTunnelsOtherTrafficViaParent(t *testing.T) {
+func TestProxyTunnelsUnrelatedTrafficThroughParentProxy(t *testing.T) {
 	client := newFixture(t).start(t)
 	const path = "/v2/a/manifests/1"
 	for _, host := range []string{other, mirrored + ":8443"} {
@@ -434,7 +434,7 @@ func TestProxyKeepsUsingNodeAfterErrorOrDelay(t *testing.T) {
 
 // If the proxy cannot verify a registry for which Docker has its own CA certificate, the proxy switches to a tunnel so
 // that Docker can verify the registry.
-func TestProxyTunnelsWhenDockerHasNewCA(t *testing.T) {
+func TestProxyTunnelsWhenOnlyDockerTrustsRegistryCA(t *testing.T) {
 	f := newFixture(t)
 	config, err := dockerproxy.ReadConfig(f.dir)
 	check(t, err)

@@ -23,7 +23,7 @@ type roundTripFunc func(*http.Request) (*http.Response, error)
 
 func (f roundTripFunc) RoundTrip(r *http.Request) (*http.Response, error) { return f(r) }
 
-func TestPingFailsBeforeDockerTimeout(t *testing.T) {
+func TestProxyFailsStalledPingBeforeDockerTimesOut(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		p := &Proxy{log: slog.New(slog.DiscardHandler)}
 		start := time.Now()
@@ -37,7 +37,7 @@ func TestPingFailsBeforeDockerTimeout(t *testing.T) {
 	})
 }
 
-func TestPullFallsBackBeforeDockerTimeout(t *testing.T) {
+func TestProxyFallsBackToRegistryBeforeDockerTimesOut(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		p := &Proxy{log: slog.New(slog.DiscardHandler), node: &nodeWatch{address: "127.0.0.1:5000"}}
 		router := p.newRouter(Config{}, "ghcr.io")

@@ -26,7 +26,7 @@ func TestPlanRejectsInvalidMirror(t *testing.T) {
 	}
 }
 
-func TestChangeCannotWriteOutsideRoot(t *testing.T) {
+func TestChangeCannotWriteOutsideRootDirectory(t *testing.T) {
 	outside := t.TempDir()
 	root := filepath.Join(outside, "certs.d")
 	kept := filepath.Join(outside, hostsFile)

@@ -10,7 +10,7 @@ import (
 	"github.com/pullonce/pullonce/internal/engine/engineconfig"
 )
 
-func TestPlanContainersKeepsOtherLines(t *testing.T) {
+func TestEnablingContainerPortPreservesOtherSettings(t *testing.T) {
 	path := filepath.Join(t.TempDir(), "p2pd.yaml")
 	plan := func(f func(string) (engineconfig.Change, error), text string) (string, error) {
 		if err := os.WriteFile(path, []byte(text), 0o600); err != nil {

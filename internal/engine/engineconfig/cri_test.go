@@ -67,7 +67,7 @@ func TestCRIStatusDetectsRunningEngine(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			_, err := criStatus(t.Context(), serveSocket(t, c.handle))
 			if (err == nil) != c.isRunning {
-				t.Errorf("criStatus = %v; want success: %v", err, c.isRunning)
+				t.Errorf("CRI status query returned error %v; want success: %v", err, c.isRunning)
 			}
 		})
 	}

@@ -9,7 +9,7 @@ import (
 )
 
 // LacksMirror returns true only if an engine is running and no configuration file lists the node as a mirror.
-func TestLacksMirror(t *testing.T) {
+func TestLacksMirrorDetectsUnconfiguredEngine(t *testing.T) {
 	withMirror := &fstest.MapFile{Data: []byte(`{"registry-mirrors": ["http://127.0.0.1:5000"]}`)}
 	for name, c := range map[string]struct {
 		host fstest.MapFS
@@ -54,7 +54,7 @@ func (u unreadableFile) Open(path string) (fs.File, error) {
 }
 
 // LacksMirror assumes that an unreadable configuration file lists the mirror. It ignores Docker's private key file.
-func TestLacksMirrorWithUnreadableFile(t *testing.T) {
+func TestLacksMirrorAssumesUnreadableConfigHasMirror(t *testing.T) {
 	for path, want := range map[string]bool{
 		"etc/docker/key.json":        true,
 		"etc/docker/daemon.json":     false,
@@ -81,7 +81,7 @@ func TestLacksMirrorIgnoresInsecureRegistries(t *testing.T) {
 	}
 }
 
-func TestWasOverwrittenChecksHostsFiles(t *testing.T) {
+func TestWasOverwrittenDetectsMirrorRemovedFromHostsFile(t *testing.T) {
 	const docker, quay = "etc/containerd/certs.d/docker.io/hosts.toml", "etc/containerd/certs.d/quay.io/hosts.toml"
 	const record = "etc/containerd/pullonce-undo.json"
 	withMirror := &fstest.MapFile{Data: []byte(`[host."http://127.0.0.1:5000"]`)}
@@ -101,13 +101,13 @@ func TestWasOverwrittenChecksHostsFiles(t *testing.T) {
 		onHost := engineconfig.WasOverwritten(c.host, "5000", registries)
 		inPod := engineconfig.WasOverwrittenInPod(hostsDir, "5000", registries)
 		if onHost != c.onHost || inPod != c.inPod {
-			t.Errorf("%s: WasOverwritten = %v, WasOverwrittenInPod = %v; want %v, %v",
+			t.Errorf("%s: overwrite detected on the host = %v, in a pod = %v; want %v, %v",
 				name, onHost, inPod, c.onHost, c.inPod)
 		}
 	}
 }
 
-func TestWasOverwrittenChecksDaemonJSON(t *testing.T) {
+func TestWasOverwrittenDetectsMirrorRemovedFromDaemonJSON(t *testing.T) {
 	for text, want := range map[string]bool{
 		`{"registry-mirrors": ["http://127.0.0.1:5000/"]}`: false,
 		`{"registry-mirrors": ["http://10.0.0.5:5000"]}`:   true,

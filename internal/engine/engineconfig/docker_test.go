@@ -41,7 +41,8 @@ func TestSetupWritesHostsFiles(t *testing.T) {
 		e, _ := engineWith(t, c.engine, c.file, c.text)
 		apply(t, e, everyRegistry)
 		if got := mirroredRegistries(e); got != c.want {
-			t.Errorf("%s with %s %q: mirrored registries = %q; want %q", c.engine, c.file, c.text, got, c.want)
+			t.Errorf("setup of %s with file %s containing %q mirrored registries %q; want %q",
+				c.engine, c.file, c.text, got, c.want)
 		}
 
 		if again, err := e.Plan(t.Context(), everyRegistry); len(again) > 0 || err != nil {
@@ -92,8 +93,8 @@ func fakeDockerQuery(version, store string) func(context.Context, Engine) (docke
 	return func(context.Context, Engine) (dockerInfo, error) { return info, nil }
 }
 
-// The cases run in order on one host. Each changes Docker's version or image store, and the next setup must update the
-// hosts.toml files to match.
+// Running setup again must update the hosts.toml files after Docker's version or image store changes. The cases run in
+// order on the same host.
 func TestHostsFileMatchesDockerVersion(t *testing.T) {
 	const host = "[host.\"http://127.0.0.1:5000\"]\n  capabilities = [\"pull\", \"resolve\"%s]\n"
 	plain, withReferrers := fmt.Sprintf(host, ""), fmt.Sprintf(host, `, "referrers"`)
@@ -113,12 +114,12 @@ func TestHostsFileMatchesDockerVersion(t *testing.T) {
 	} {
 		e.queryDocker = fakeDockerQuery(c.version, c.store)
 		if err := checkDocker(t.Context(), e, mirror); !errors.Is(err, c.wantErr) {
-			t.Errorf("checkDocker for version %s with store %q = %v; want %v", c.version, c.store, err, c.wantErr)
+			t.Errorf("checking Docker %s with image store %q returned %v; want %v", c.version, c.store, err, c.wantErr)
 		}
 
 		info, _ := e.queryDocker(t.Context(), e)
 		if got := dockerRoute(t.Context(), e, info, mirror, "ghcr.io"); got.NeedsSetup != c.needsSetup {
-			t.Errorf("dockerRoute for version %s with store %q = %+v; want NeedsSetup %v",
+			t.Errorf("route to ghcr.io for Docker %s with image store %q = %+v; want NeedsSetup = %v",
 				c.version, c.store, got, c.needsSetup)
 		}
 

@@ -55,7 +55,7 @@ func checkHubFile(t *testing.T, e Engine, want string) {
 	}
 }
 
-func TestHubFilePreservesSettings(t *testing.T) {
+func TestDockerHubConfigPreservesExistingSettings(t *testing.T) {
 	const (
 		hubTLS = "ca = ['DIR/docker.io/ca.crt']\nclient = [['DIR/docker.io/a.cert', 'DIR/docker.io/a.key']]\n"
 		server = "server = 'https://registry-1.docker.io'\n"
@@ -144,7 +144,7 @@ func TestHubFilePreservesSettings(t *testing.T) {
 	}
 }
 
-func TestHubFileDropsRemovedMirror(t *testing.T) {
+func TestDockerHubConfigDropsRemovedMirror(t *testing.T) {
 	e := dockerWith(t, map[string]string{daemonFile: corpMirror})
 	apply(t, e, mirror)
 
@@ -153,7 +153,7 @@ func TestHubFileDropsRemovedMirror(t *testing.T) {
 	checkHubFile(t, e, nodeEntry+pushEntry+referrersEntry)
 }
 
-func TestHubFileWrittenManually(t *testing.T) {
+func TestDockerHubConfigRecognizesManualSetup(t *testing.T) {
 	manual := strings.ReplaceAll(nodeEntry+pushEntry+referrersEntry, "127.0.0.1", "localhost")
 	e := dockerWith(t, map[string]string{hubPath: manual})
 
@@ -165,13 +165,13 @@ func TestHubFileWrittenManually(t *testing.T) {
 		t.Errorf("existing mirrors = %q; want none", got)
 	}
 
-	// A leftover push entry would make Docker ignore registry-mirrors.
+	// Undo must remove every host entry, because Docker ignores registry-mirrors if hosts.toml lists any host.
 	undo(t, e)
 	checkHubFile(t, e, "")
 }
 
 // Docker Hub's hosts.toml must exist whenever daemon.json lists the node, even if Docker Hub is not an upstream.
-func TestHubFileIndependentOfUpstreams(t *testing.T) {
+func TestDockerHubConfigIsWrittenRegardlessOfUpstreams(t *testing.T) {
 	e := dockerWith(t, nil)
 	for _, m := range []Mirror{{Address: mirror.Address}, mirror.Skip("docker.io")} {
 		apply(t, e, m)
@@ -179,12 +179,12 @@ func TestHubFileIndependentOfUpstreams(t *testing.T) {
 	}
 }
 
-func TestHubFileOptionalForCheck(t *testing.T) {
+func TestDockerHubConfigFailsCheckOnlyIfItBypassesNode(t *testing.T) {
 	m := Mirror{Address: mirror.Address, Upstreams: []string{"docker.io"}}
 	for text, want := range map[string]error{"": nil, "ca = 'ca.crt'": nil, corpEntry: ErrInactive} {
 		e := dockerWith(t, map[string]string{hubPath: text})
 		if err := checkDocker(t.Context(), e, m); !errors.Is(err, want) {
-			t.Errorf("checkDocker with hosts.toml %q = %v; want %v", text, err, want)
+			t.Errorf("checking Docker with hosts.toml %q returned %v; want %v", text, err, want)
 		}
 	}
 }
@@ -199,11 +199,11 @@ func TestProxyIgnoresMirrorTLSSettings(t *testing.T) {
 
 	got, err := e.proxiedRegistry(t.Context(), dockerInfo{}, Mirror{Address: mirror.Address}, "docker.io")
 	if err != nil || got.CA != "Hub CA\n" {
-		t.Errorf("proxiedRegistry = %+v, %v; want only the Hub CA", got, err)
+		t.Errorf("proxy settings for docker.io = %+v (error: %v); want only Docker Hub's CA", got, err)
 	}
 }
 
-func TestHostsFileRespectsInsecureFlag(t *testing.T) {
+func TestHostsFileIsSkippedForInsecureRegistry(t *testing.T) {
 	for config, wantFile := range map[string]bool{
 		`{"IndexConfigs": {"ghcr.io": {"Secure": false}}}`:      false,
 		`{"InsecureRegistryCIDRs": ["10.0.0.0/8"]}`:             false,
@@ -213,13 +213,14 @@ func TestHostsFileRespectsInsecureFlag(t *testing.T) {
 		must(t, json.Unmarshal([]byte(config), &info.RegistryConfig))
 
 		if reason := info.noHostsFileReason(dockerWith(t, nil), mirror, "ghcr.io"); (reason == "") != wantFile {
-			t.Errorf("noHostsFileReason with %s = %q; want a file: %t", config, reason, wantFile)
+			t.Errorf("with registry settings %s, reason to skip hosts.toml = %q; want the file written: %t",
+				config, reason, wantFile)
 		}
 	}
 }
 
-// dockerd keeps its mirrors if a reload finds no registry-mirrors key. A rollback must clear them explicitly, or Docker
-// would use the node without the protection of hosts.toml.
+// A rollback must clear Docker's mirror list before removing Docker Hub's hosts.toml. Otherwise, dockerd would keep the
+// node as a mirror, and without that file it would stop verifying Docker Hub's certificate.
 func TestRollbackClearsDockerMirrors(t *testing.T) {
 	e := dockerWith(t, nil)
 	cleared := false
@@ -234,11 +235,12 @@ func TestRollbackClearsDockerMirrors(t *testing.T) {
 
 	err = e.apply(t.Context(), changes, func(context.Context) error { return ErrInactive })
 	if !errors.Is(err, ErrInactive) || !cleared {
-		t.Errorf("apply = %v, mirrors cleared before removing hosts.toml = %t; want ErrInactive, true", err, cleared)
+		t.Errorf("failed setup returned %v, mirrors cleared before removing hosts.toml = %t; want ErrInactive, true",
+			err, cleared)
 	}
 }
 
-func TestCheckHubVerification(t *testing.T) {
+func TestCheckDetectsDisabledTLSVerificationForDockerHub(t *testing.T) {
 	const withReferrers = "[host.'http://127.0.0.1:5000']\ncapabilities = ['pull', 'resolve', 'referrers']"
 	for _, c := range []struct {
 		version, file, text string
@@ -267,7 +269,7 @@ func TestCheckHubVerification(t *testing.T) {
 	}
 }
 
-func TestHubFileWrittenManuallyWithCA(t *testing.T) {
+func TestUndoKeepsManuallyConfiguredDockerHubCA(t *testing.T) {
 	const ca = "ca = 'hub.pem'\n"
 	e := dockerWith(t, map[string]string{hubPath: ca + nodeEntry + pushEntry + ca + referrersEntry})
 	apply(t, e, mirror)
@@ -276,7 +278,7 @@ func TestHubFileWrittenManuallyWithCA(t *testing.T) {
 	checkHubFile(t, e, ca)
 }
 
-func TestUndoKeepsHubFileIfReloadFails(t *testing.T) {
+func TestUndoKeepsDockerHubConfigIfReloadFails(t *testing.T) {
 	e := dockerWith(t, nil)
 	apply(t, e, mirror)
 	changes, err := e.PlanUndo()
@@ -293,7 +295,7 @@ func TestUndoKeepsHubFileIfReloadFails(t *testing.T) {
 	}
 }
 
-func TestTopLevelCAAppliesToAliasAndMirrors(t *testing.T) {
+func TestDockerHubCAAlsoAppliesToHostAliasAndMirrors(t *testing.T) {
 	e := dockerWith(t, map[string]string{
 		hubPath:                     "server = 'https://index.docker.io'\nca = 'hub.pem'\n",
 		"certs.d/docker.io/hub.pem": "Hub CA",
@@ -301,16 +303,16 @@ func TestTopLevelCAAppliesToAliasAndMirrors(t *testing.T) {
 
 	got, err := e.proxiedRegistry(t.Context(), dockerInfo{}, mirror, "docker.io")
 	if err != nil || got.CA != "Hub CA\n" {
-		t.Errorf("proxiedRegistry = %+v, %v; want the Hub CA", got, err)
+		t.Errorf("proxy settings for docker.io = %+v (error: %v); want Docker Hub's CA", got, err)
 	}
 
 	settings := dockerInfo{}.hosts(e).settings(mirror, "docker.io", httpproxy.Config{})
 	if got := settings.caFile("corp"); filepath.Base(got) != "hub.pem" {
-		t.Errorf("caFile for an entry in registry-mirrors = %q; want hub.pem", got)
+		t.Errorf("CA file for a mirror listed in registry-mirrors = %q; want hub.pem", got)
 	}
 }
 
-func TestPortChangeUpdatesBothDockerFiles(t *testing.T) {
+func TestPortChangeUpdatesDaemonJSONAndHostsFile(t *testing.T) {
 	e := dockerWith(t, map[string]string{daemonFile: corpMirror})
 	apply(t, e, Mirror{Address: "127.0.0.1:5001"})
 

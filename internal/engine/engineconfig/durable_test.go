@@ -12,7 +12,7 @@ import (
 	"github.com/pullonce/pullonce/test/needs"
 )
 
-func TestSystemChangeSyncsDirectories(t *testing.T) {
+func TestSystemConfigWriteSyncsParentDirectories(t *testing.T) {
 	const rootEnv = "PULLONCE_TRACED_ROOT" // This variable is set only in the child process.
 	if root := os.Getenv(rootEnv); root != "" {
 		change := Change{Root: root, Path: filepath.Join(root, "docker.io", hostsFile), After: Content{"new", true}}

@@ -60,10 +60,10 @@ func TestExistingMirrorBlocksSetup(t *testing.T) {
 	}
 }
 
-func TestAdviceIgnoresNonRegistryMirror(t *testing.T) {
+func TestAdviceOmitsMirrorThatIsNotRegistry(t *testing.T) {
 	s := registrySettings{mirrors: []string{serveStatus(t, 200, "<html>")}, caFile: func(string) string { return "" }}
 	if fix := s.fix(t.Context(), "127.0.0.1:1"); fix != "" {
-		t.Errorf("fix() for a mirror that serves HTML = %q; want no advice", fix)
+		t.Errorf("advice for a mirror that serves HTML = %q; want none", fix)
 	}
 }
 
@@ -81,7 +81,7 @@ func TestDaemonJSONWithByteOrderMark(t *testing.T) {
 
 	for _, text := range []string{original, "\ufeff"} {
 		if _, err := withStorageDriver(text); err != nil {
-			t.Errorf("withStorageDriver(%q) = %v; want no error", text, err)
+			t.Errorf("setting the storage driver in daemon.json %q failed: %v", text, err)
 		}
 	}
 }
@@ -105,7 +105,7 @@ func TestPlanRejectsConflictingTLSSettings(t *testing.T) {
 	}
 }
 
-func TestExistingMirrorRoutedByUserAgent(t *testing.T) {
+func TestExistingMirrorIsProbedWithDockerUserAgent(t *testing.T) {
 	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if strings.Contains(r.UserAgent(), "docker") {
 			http.NotFound(w, r)
@@ -117,16 +117,16 @@ func TestExistingMirrorRoutedByUserAgent(t *testing.T) {
 	s := registrySettings{mirrors: []string{server.URL}, caFile: func(string) string { return "" }}
 
 	if got, works := s.existingMirror(t.Context(), "docker.io"); !works {
-		t.Errorf("existingMirror = %+v, false; want the working mirror %s", got, server.URL)
+		t.Errorf("existing mirror %+v was reported as not working; want %s reported as working", got, server.URL)
 	}
 }
 
-func TestExistingMirrorSelfSignedNeedsCAFile(t *testing.T) {
+func TestAdviceSuggestsCAFileForSelfSignedMirror(t *testing.T) {
 	server := httptest.NewTLSServer(http.NotFoundHandler())
 	defer server.Close()
 	s := registrySettings{mirrors: []string{server.URL}, caFile: func(string) string { return "" }}
 
 	if got := s.fix(t.Context(), "docker.io"); !strings.Contains(got, "ca_file") {
-		t.Errorf("fix = %q; want advice to set ca_file", got)
+		t.Errorf("advice for a mirror with a self-signed certificate = %q; want it to mention ca_file", got)
 	}
 }

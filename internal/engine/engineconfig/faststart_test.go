@@ -201,7 +201,7 @@ func TestFastStartRejectsIncompleteImages(t *testing.T) {
 	}
 }
 
-func TestIsOtherSnapshotter(t *testing.T) {
+func TestSnapshotterIsIdentifiedByDirectory(t *testing.T) {
 	for dir, want := range map[string]bool{
 		"/var/lib/containerd/io.containerd.snapshotter.v1.overlayfs": true,
 		"/var/lib/containerd/io.containerd.snapshotter.v1.pullonce":  false,
@@ -243,7 +243,7 @@ func TestFastStartRejectsIncompatibleConfig(t *testing.T) {
 
 // Containers must be stopped before fast start is disabled, and fast start must be disabled before the mirror is
 // removed.
-func TestFastStartUndoEnforcesOrder(t *testing.T) {
+func TestFastStartUndoRejectsUnsafeOrderOfSteps(t *testing.T) {
 	const mounts = "/proc/self/mounts"
 	e, f := newFakeHost(t, "docker",
 		map[string]string{mounts: "overlay /a overlay rw,upperdir=/var/lib/p2pengine/snapshots/2/fs 0 0\n"})
@@ -290,14 +290,15 @@ func TestCheckSupportReportsUnmetRequirement(t *testing.T) {
 
 		err := f.CheckSupport(t.Context())
 		if (err == nil) != (c.want == "") {
-			t.Errorf("CheckSupport with Linux %s and %q = %v; want %q", c.kernel, c.output, err, c.want)
+			t.Errorf("CheckSupport with Linux %s and engine version output %q = %v; want error text %q",
+				c.kernel, c.output, err, c.want)
 		} else if err != nil && !strings.Contains(err.Error(), c.want) {
 			t.Errorf("CheckSupport = %v; want an error containing %q", err, c.want)
 		}
 	}
 }
 
-func TestFastStartOriginalLayersFlagPersists(t *testing.T) {
+func TestFastStartKeepsOriginalLayersFlagWhenSetupReruns(t *testing.T) {
 	_, f := newFakeHost(t, "docker", nil)
 	for _, c := range []struct {
 		set  OriginalLayers
@@ -315,7 +316,8 @@ func TestFastStartOriginalLayersFlagPersists(t *testing.T) {
 			t.Errorf("with OriginalLayers %q, the systemd unit does not contain %q:\n%s", c.set, c.want, unit.Text)
 		}
 		if warns := strings.Contains(strings.Join(f.Effects(), " "), "Warning"); warns != (c.set == SkipOriginals) {
-			t.Errorf("Effects() with OriginalLayers %q = %q; want a warning only for SkipOriginals", c.set, f.Effects())
+			t.Errorf("with OriginalLayers %q, setup describes its effects as %q; want a warning only for SkipOriginals",
+				c.set, f.Effects())
 		}
 	}
 }
@@ -330,7 +332,8 @@ func TestFastStartUndoKeepsDataIfPurgeFails(t *testing.T) {
 	setPurgeScript(t, f, "echo no answer; false")
 	err := disableFastStart(t.Context(), f)
 	if err == nil || !strings.Contains(err.Error(), "no answer") || f.IsSetUp() {
-		t.Errorf("Undo = %v, IsSetUp = %t; want the purge error, false", err, f.IsSetUp())
+		t.Errorf("Undo returned %v, fast start enabled = %t; want the purge error and fast start disabled",
+			err, f.IsSetUp())
 	}
 	if _, err := os.Stat(f.path(database)); err != nil {
 		t.Errorf("Stat(metadata.db) after a failed purge = %v; want nil", err)

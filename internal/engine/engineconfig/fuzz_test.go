@@ -136,17 +136,18 @@ func checkEdit(t *testing.T, file, text string, edit func(string) (string, error
 	}
 
 	if again, err := edit(edited); err != nil || again != edited {
-		t.Errorf("edit(%q) = %q, second edit = %q, %v; want identical results", text, edited, again, err)
+		t.Errorf("editing %q produced %q, and editing it again produced %q (error: %v); want identical results",
+			text, edited, again, err)
 	}
 
 	before, _ := unmanagedSettings(file, text) // An empty file is valid input, but fails to parse as JSON.
 	after, err := unmanagedSettings(file, edited)
 	if err != nil {
-		t.Fatalf("edit(%q) = %q, which cannot be parsed: %v", text, edited, err)
+		t.Fatalf("editing %q produced %q, which cannot be parsed: %v", text, edited, err)
 	}
 	for key, value := range before {
 		if after[key] != value {
-			t.Errorf("edit(%q) = %q, which sets %s to %q; want %q", text, edited, key, after[key], value)
+			t.Errorf("editing %q produced %q, which sets %s to %q; want %q", text, edited, key, after[key], value)
 		}
 	}
 }

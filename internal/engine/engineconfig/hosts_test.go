@@ -21,7 +21,7 @@ func twoHostsDirs(t *testing.T, files map[string]string) (e Engine, dir string) 
 }
 
 // A new hosts.toml takes precedence over existing certificates and hosts files, so it must include their settings.
-func TestHostsFileCopiesShadowedSettings(t *testing.T) {
+func TestHostsFileCopiesSettingsThatItOverrides(t *testing.T) {
 	for name, c := range map[string]struct {
 		files map[string]string
 		want  string
@@ -76,7 +76,7 @@ func TestHostsFileTracksCertificateChanges(t *testing.T) {
 }
 
 // Setup removes the node from _default/hosts.toml if an earlier setup added it, but keeps a manually added entry.
-func TestSetupRemovesOnlyOwnDefaultEntry(t *testing.T) {
+func TestSetupRemovesDefaultMirrorUnlessAddedManually(t *testing.T) {
 	for _, original := range []string{"", "skip_verify = true\n"} {
 		e, _ := twoHostsDirs(t, nil)
 		path := filepath.Join(e.Dir, defaultDir, hostsFile)

@@ -6,7 +6,7 @@ import (
 	"testing"
 )
 
-func TestJoinKeepsOtherLines(t *testing.T) {
+func TestJoinPreservesUnrelatedConfigLines(t *testing.T) {
 	const join, trust = `join: ["10.0.0.1", "b"]` + "\n", "trust: {token_file: /t} # ours\n"
 	for before, want := range map[string]string{
 		"":                              "trust.token_file: /etc/p2pd/token\n" + join,
@@ -26,7 +26,7 @@ func TestJoinKeepsOtherLines(t *testing.T) {
 	}
 }
 
-func TestJoinUpdatesCatalogExpectInPlace(t *testing.T) {
+func TestJoinUpdatesExpectedServerCountInPlace(t *testing.T) {
 	for before, want := range map[string]string{
 		"#catalog: {expect: 1}\n":            "#catalog: {expect: 1}\ncatalog.expect: 2\n",
 		"catalog.expect: 3\n":                "catalog.expect: 2\n",
@@ -34,7 +34,7 @@ func TestJoinUpdatesCatalogExpectInPlace(t *testing.T) {
 		"zone: z1\ncatalog:\n  expect: 11\n": "zone: z1\ncatalog:\n  expect: 2\n",
 	} {
 		if got, err := withExpect(before, "2"); err != nil || got != want {
-			t.Errorf("withExpect(%q) = %q, %v; want %q", before, got, err, want)
+			t.Errorf("setting catalog.expect to 2 in %q produced %q (error: %v); want %q", before, got, err, want)
 		}
 	}
 }

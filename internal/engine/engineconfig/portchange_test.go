@@ -39,7 +39,7 @@ func TestPortChangeReplacesPreviousAddress(t *testing.T) {
 	}
 }
 
-func TestPortChangeKeepsNewMirrorOnOldPort(t *testing.T) {
+func TestPortChangeKeepsUnrelatedMirrorOnOldPort(t *testing.T) {
 	const added = "[host.'http://127.0.0.1:5000']\n"
 	// Setup copies this file, which lists an unrelated mirror that has the same port as the node's old address.
 	e, _ := twoHostsDirs(t, map[string]string{"second/docker.io/hosts.toml": "[host.'https://mirror.test:5000']\n"})
@@ -72,7 +72,7 @@ func TestPortChangeResumesAfterCrash(t *testing.T) {
 	}
 }
 
-func TestPortChangeFailureKeepsUndoWorking(t *testing.T) {
+func TestUndoSucceedsAfterFailedPortChange(t *testing.T) {
 	e, _ := twoHostsDirs(t, nil)
 	apply(t, e, mirror)
 
@@ -87,7 +87,7 @@ func TestPortChangeFailureKeepsUndoWorking(t *testing.T) {
 	checkFile(t, filepath.Join(e.Dir, "ghcr.io", hostsFile), "")
 }
 
-// A local registry on the node's old port is a common reason to change the port.
+// Changing the node's port must preserve the configuration of a local registry that uses the old port.
 func TestPortChangeKeepsRegistryOnOldPort(t *testing.T) {
 	const own = "[host.'http://localhost:5000']\n"
 	e, path := engineWith(t, "containerd", "certs.d/localhost:5000/hosts.toml", own)

@@ -16,7 +16,7 @@ func (unprobedNode) RoundTrip(*http.Request) (*http.Response, error) {
 	return &http.Response{StatusCode: http.StatusNoContent, Body: http.NoBody}, nil
 }
 
-func TestProbeTimeoutStartsWithPull(t *testing.T) {
+func TestProbeTimeoutStartsWhenPullBegins(t *testing.T) {
 	http.DefaultClient.Transport = unprobedNode{}
 	defer func() { http.DefaultClient.Transport = nil }()
 
@@ -32,7 +32,7 @@ func TestProbeTimeoutStartsWithPull(t *testing.T) {
 		took := time.Since(start)
 
 		if !errors.Is(err, ErrInactive) || !errors.Is(err, errProbeTimeout) || took != slowStart+probeTimeout {
-			t.Errorf("probe = %v after %v; want a timeout after %v", err, took, slowStart+probeTimeout)
+			t.Errorf("stalled pull returned %v after %v; want a timeout after %v", err, took, slowStart+probeTimeout)
 		}
 	})
 }

@@ -7,7 +7,7 @@ import (
 	"testing"
 )
 
-func TestEnvironmentFollowsSystemdRules(t *testing.T) {
+func TestEnvironmentParsingFollowsSystemdRules(t *testing.T) {
 	dir := t.TempDir()
 	for name, text := range map[string]string{
 		"default": "# HTTP_PROXY=no\nHTTPS_PROXY=\"http://u:a\\$b@file\"\n no_proxy = 'a, b'\nLONG=a,\\\nb\n",
@@ -55,10 +55,10 @@ func TestNoProxyOmitsMirroredRegistries(t *testing.T) {
 
 	dockerd := settings.forDockerd([]string{"harbor.corp:443", "farm.internal:443"}, "/trusted")
 	if dockerd["NO_PROXY"] != " logs.example,10.0.0.0/8" || dockerd["http_proxy"] != proxyURL {
-		t.Errorf("forDockerd() = %q; want no mirrored registries in NO_PROXY, and http_proxy = proxyURL", dockerd)
+		t.Errorf("dockerd environment = %q; want the registry proxy set and no mirrored registry in NO_PROXY", dockerd)
 	}
 
 	if proxy := settings.forProxy(); proxy["NO_PROXY"] != settings.NoProxy || proxy["HTTPS_PROXY"] != "http://env" {
-		t.Errorf("forProxy() = %q; want the original NO_PROXY and HTTPS_PROXY values", proxy)
+		t.Errorf("registry proxy environment = %q; want the original NO_PROXY and HTTPS_PROXY values", proxy)
 	}
 }

@@ -133,7 +133,7 @@ func TestSetupAndUndoFollowSymlink(t *testing.T) {
 	checkFile(t, target, "{}")
 }
 
-func TestPlanChecksContainerdImports(t *testing.T) {
+func TestPlanRejectsConflictInImportedContainerdConfig(t *testing.T) {
 	e, _ := engineWith(t, "containerd", "conf.d/a.toml", "[plugins.cri.registry.mirrors.a]")
 	editFile(t, filepath.Join(e.Dir, "config.toml"), "", "imports = ['conf.d/*.toml']")
 	if _, err := e.Plan(t.Context(), mirror); err == nil || !strings.Contains(err.Error(), "imported file") {
@@ -141,8 +141,9 @@ func TestPlanChecksContainerdImports(t *testing.T) {
 	}
 }
 
-// Recent containerd versions read Docker's certs.d by default, so setting config_path would disable its certificates.
-func TestPlanRejectsShadowingDockerCerts(t *testing.T) {
+// Setup must refuse to set config_path if containerd would lose certificates as a result. Recent versions read Docker's
+// certs.d directory only while config_path is unset.
+func TestPlanRefusesToHideDockerCertsFromContainerd(t *testing.T) {
 	for version, wantError := range map[string]bool{"v1.7.24": false, "v2.4.2": true} {
 		e, program := engineWith(t, "containerd", "containerd", "#!/bin/sh\necho containerd "+version)
 		must(t, os.Chmod(program, 0o755))

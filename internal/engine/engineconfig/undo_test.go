@@ -62,7 +62,8 @@ func TestUndoKeepsLaterEdits(t *testing.T) {
 
 		undo(t, e)
 		if got, _ := read(path); strings.TrimLeft(got.Text, "\n") != c.want || got.Exists != (c.want != "") {
-			t.Errorf("%s (%s) after edit %q and Undo = %+v; want %q", c.file, c.engine, c.replacement, got, c.want)
+			t.Errorf("file %s of engine %s after manual edit %q and Undo = %+v; want %q",
+				c.file, c.engine, c.replacement, got, c.want)
 		}
 		if mayContain(os.DirFS(e.Dir), ".", ":5000") {
 			t.Errorf("after edit %q and Undo, the %s configuration still lists the node", c.replacement, c.engine)
@@ -126,7 +127,7 @@ func TestSetupRecognizesLoopbackAliases(t *testing.T) {
 			}
 
 			undo(t, e)
-			checkFile(t, path, text) // Before the first setup, the port may belong to another registry.
+			checkFile(t, path, text) // Without a prior setup, Undo must keep the entry: it may be another registry.
 
 			apply(t, e, m)
 			if want != nil {

@@ -25,13 +25,13 @@ func TestAdviceSuggestsOnlyWorkingMirrors(t *testing.T) {
 		s := registrySettings{mirrors: []string{mirror.URL}, caFile: func(string) string { return "" }}
 
 		if fix := s.fix(t.Context(), "127.0.0.1:1"); strings.Contains(fix, mirror.URL) != isAdvised {
-			t.Errorf("fix() for a mirror that returns %d = %q; want mirror URL included: %v", status, fix, isAdvised)
+			t.Errorf("advice for a mirror that returns %d = %q; want mirror URL included: %v", status, fix, isAdvised)
 		}
 		mirror.Close()
 	}
 }
 
-func TestHostsFileCustomServerCountsAsMirror(t *testing.T) {
+func TestHostsFileTreatsCustomServerAsMirror(t *testing.T) {
 	for server, want := range map[string]int{
 		"https://quay.io":        0,
 		"https://quay.io:443/":   0,
@@ -72,7 +72,7 @@ func TestAdviceSuggestsRenewedCAFile(t *testing.T) {
 		p := tree.fileProber(m)
 		p.expect = func(registry string) Route { return tree.route(Route{Registry: registry}, m) }
 		if got := p.checkUpstream(t.Context(), m, registry); !got.NeedsSetup || !strings.Contains(got.Fix, renewed) {
-			t.Errorf("%s: checkUpstream = %+v; want NeedsSetup and a Fix that mentions %s", name, got, renewed)
+			t.Errorf("%s: upstream check returned %+v; want NeedsSetup and advice that mentions %s", name, got, renewed)
 		}
 	}
 }
@@ -81,13 +81,13 @@ func TestAdviceRedactsProxyCredentials(t *testing.T) {
 	for _, user := range []*url.Userinfo{url.User("secret"), url.UserPassword("bob", "secret")} {
 		line := proxyEnvironment("https", url.URL{Scheme: "http", User: user, Host: "proxy:3128"}, "")
 		if want := "Environment=HTTPS_PROXY=http://USER:PASSWORD@proxy:3128"; line != want {
-			t.Errorf("proxyEnvironment = %q; want %q", line, want)
+			t.Errorf("suggested systemd proxy setting = %q; want %q", line, want)
 		}
 	}
 }
 
 // With the registry proxy, setup keeps a hosts.toml only for Docker Hub and for registries that have another mirror.
-func TestProxyRemovesRedundantHostsFiles(t *testing.T) {
+func TestProxySetupRemovesRedundantHostsFiles(t *testing.T) {
 	plan := ProxyPlan{config: dockerproxy.Config{
 		Registries: map[string]dockerproxy.Registry{"docker.io": {}, "ghcr.io": {}, "quay.io": {}},
 	}}

@@ -68,7 +68,7 @@ func TestCodecSupportsPlainProtobuf(t *testing.T) {
 
 	got := &wrapperspb.StringValue{}
 	if err := codec.Unmarshal(wire, got); err != nil || got.GetValue() != "plain" {
-		t.Errorf("Unmarshal = %v with value %q; want nil with value \"plain\"", err, got.GetValue())
+		t.Errorf("Unmarshal returned error %v and decoded %q; want no error and \"plain\"", err, got.GetValue())
 	}
 }
 

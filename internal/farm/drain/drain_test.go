@@ -57,20 +57,20 @@ func (s *server) wantFailed(t *testing.T, reason string) {
 	t.Helper()
 	p := s.progressAfter(time.Minute)
 	if !strings.Contains(p.Failed, reason) || p.OutOfService() || s.outOfRing.Load() {
-		t.Errorf("Progress = %+v, outOfRing = %t; want a failure containing %q and the node back in service",
+		t.Errorf("drain progress = %+v, node left the ring = %t; want a failure containing %q and the node in service",
 			p, s.outOfRing.Load(), reason)
 	}
 }
 
 // A drain waits as long as necessary for blobs to be copied, then at most the grace period for active transfers.
-func TestDrainWaitsForHandOverAndTransfers(t *testing.T) {
+func TestDrainWaitsForBlobCopiesAndActiveTransfers(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := newServer(t)
 		s.busy.Store(true)
 
 		s.Start(t.Context())
 		if p := s.progressAfter(time.Hour); !strings.Contains(p.Waiting, "hosted images") || !s.outOfRing.Load() {
-			t.Errorf("Progress during HandOver = %+v; want the node out of the ring and waiting for hosted images", p)
+			t.Errorf("progress while copying blobs = %+v; want the node out of the ring, waiting for hosted images", p)
 		}
 
 		s.copied <- nil
@@ -93,7 +93,7 @@ func TestDrainFailsWithoutQuorum(t *testing.T) {
 	})
 }
 
-func TestDrainFailsIfQuorumLostDuringHandOver(t *testing.T) {
+func TestDrainFailsIfQuorumIsLostWhileCopyingBlobs(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := newServer(t)
 		s.Start(t.Context())
@@ -105,7 +105,7 @@ func TestDrainFailsIfQuorumLostDuringHandOver(t *testing.T) {
 	})
 }
 
-func TestDrainFailsIfHandOverFails(t *testing.T) {
+func TestDrainFailsIfBlobsCannotBeCopied(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := newServer(t)
 		s.copied <- errors.New("3 blobs")

@@ -8,9 +8,9 @@ import (
 	"github.com/pullonce/pullonce/internal/farm/gossip"
 )
 
-// UDP gossip is too slow when hundreds of nodes start simultaneously, so full state exchanges must spread the changes.
-// The test simulates this with a small farm that drops all UDP packets.
-func TestStateExchangeSpreadsBurstOfJoins(t *testing.T) {
+// Nodes must learn about new members through full state exchanges over TCP, because UDP gossip is too slow when
+// hundreds of nodes start at once. The test simulates this with a small farm that drops all UDP packets.
+func TestJoinsPropagateWithoutUDPGossip(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		const n = 32

@@ -41,7 +41,7 @@ func TestJoinReusesAddressOfDeadNode(t *testing.T) {
 }
 
 // Remove ignores a live member. A dead member is removed from every ring, and later from every member table.
-func TestRemovePropagatesToAllNodes(t *testing.T) {
+func TestMemberRemovalPropagatesToAllNodes(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		net := newNetwork(t)
 		nodes := startFarm(t, net, 12)
@@ -117,7 +117,7 @@ func TestJoinFromNewAddressAfterCrash(t *testing.T) {
 	})
 }
 
-func TestConflictReportsDuplicateNodeID(t *testing.T) {
+func TestDuplicateNodeIDIsReportedAsConflict(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		net := newNetwork(t)
 		nodes := startFarm(t, net, 3)
@@ -149,8 +149,8 @@ func TestFailureDetectionTakes30To60Seconds(t *testing.T) {
 	})
 }
 
-// When most nodes fail, detection is slower: a few survivors must probe every failed node, and each timeout delays
-// their next probe. Detection must still complete within three minutes.
+// Failures must be detected within three minutes even if most nodes crash. This case is slow because a few survivors
+// must probe every failed node, and each timeout delays their next probe.
 func TestFailureDetectionWhenMostNodesCrash(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		nodes := startFarm(t, newNetwork(t), 10)

@@ -59,7 +59,7 @@ func TestJoinFailsWithWrongKey(t *testing.T) {
 			t.Errorf("node with the wrong key has %d members; want 1 (itself)", got)
 		}
 		if got := nodes[0].Rejected() - before; got == 0 {
-			t.Error("Rejected() did not increase after join attempts with the wrong key")
+			t.Error("rejection count did not increase after join attempts with the wrong key")
 		}
 	})
 }
@@ -76,7 +76,7 @@ func TestPortRejectsInvalidPackets(t *testing.T) {
 		}
 
 		if got := nodes[0].Rejected(); got != 200 {
-			t.Errorf("Rejected() = %d; want 200", got)
+			t.Errorf("gossip port rejected %d invalid packets; want 200", got)
 		}
 		if !allSeeAlive(nodes, 3) {
 			t.Error("membership changed after invalid packets; want 3 live members on every node")
@@ -94,7 +94,7 @@ func (n *network) inject(to string, b []byte) {
 	}
 }
 
-func TestJoinImmediatelyAfterSetKey(t *testing.T) {
+func TestJoinSucceedsAsSoonAsEncryptionKeyIsSet(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		net := newNetwork(t)
 		nodes := startFarmWith(t, net, 3, nil)
@@ -130,7 +130,7 @@ func (b *blocklist) set(id string, nodes []*node) {
 	}
 }
 
-func TestBlocklistExcludesMemberUntilNewToken(t *testing.T) {
+func TestBlocklistExcludesMemberUntilItHasNewToken(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		net := newNetwork(t)
 		var blocked blocklist

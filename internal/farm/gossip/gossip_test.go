@@ -121,7 +121,7 @@ func TestRingExcludesJoiningNode(t *testing.T) {
 	})
 }
 
-func TestRingKeepsCrashedNodeDuringHoldDown(t *testing.T) {
+func TestRingKeepsCrashedNodeTemporarily(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		net := newNetwork(t)
 		nodes := startFarm(t, net, 5)
@@ -142,7 +142,7 @@ func TestRingKeepsCrashedNodeDuringHoldDown(t *testing.T) {
 }
 
 // A node that shuts down gracefully is marked as gone immediately, but remains in the ring.
-func TestRingKeepsStoppedNodeDuringHoldDown(t *testing.T) {
+func TestRingKeepsStoppedNodeTemporarily(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		net := newNetwork(t)
 		nodes := startFarm(t, net, 5)
@@ -153,7 +153,7 @@ func TestRingKeepsStoppedNodeDuringHoldDown(t *testing.T) {
 			return !slices.ContainsFunc(nodes[:4], func(nd *node) bool { return aliveCount(nd.Gossip) != 4 })
 		})
 		if got := ringOf(nodes[0]); len(got) != 5 {
-			t.Errorf("RingMembers() during the hold-down period = %v; want all 5 members", got)
+			t.Errorf("ring just after a node stopped = %v; want all 5 members", got)
 		}
 	})
 }
@@ -230,8 +230,9 @@ func TestRingUnchangedByRestart(t *testing.T) {
 	}
 }
 
-// A node that joins during a crashed member's hold-down period must compute the same ring as the existing nodes.
-func TestRingOnNewNodeIncludesAbsentMembers(t *testing.T) {
+// A crashed member stays in the ring for several minutes. A node that joins during that time must include it too, so
+// that all nodes compute the same ring.
+func TestRingOnNewNodeIncludesRecentlyCrashedMember(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		net := newNetwork(t)
 		nodes := startFarm(t, net, 5)
@@ -277,7 +278,7 @@ func TestMembershipRecoversAfterPartition(t *testing.T) {
 	})
 }
 
-func TestMergeJoinsMembersFromSnapshot(t *testing.T) {
+func TestMergeDiscoversMembersListedInSnapshot(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		net := newNetwork(t)
 		one := net.start(t, 0, net.config(0))
@@ -300,7 +301,7 @@ func TestMergeJoinsMembersFromSnapshot(t *testing.T) {
 	})
 }
 
-func TestChangedCoalescesRapidUpdates(t *testing.T) {
+func TestChangeNotificationCoalescesRapidUpdates(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		net := newNetwork(t)
 		nd := net.start(t, 0, net.config(0))
@@ -329,7 +330,7 @@ func TestChangedCoalescesRapidUpdates(t *testing.T) {
 	})
 }
 
-func TestChangedFiresDuringContinuousUpdates(t *testing.T) {
+func TestChangeNotificationFiresDuringContinuousUpdates(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		net := newNetwork(t)
 		nd := net.start(t, 0, net.config(0))
@@ -370,7 +371,7 @@ func TestRingMismatchReportedIfPersistent(t *testing.T) {
 			return slices.Equal(nodes[0].Disagreements(), []string{"node-002"})
 		})
 		if got := nodes[0].OtherRings(); !slices.Equal(got, []string{"node-002"}) {
-			t.Errorf("OtherRings() = %v; want node-002", got)
+			t.Errorf("members with a different ring hash = %v; want [node-002]", got)
 		}
 
 		nodes[2].SetRingHash(7)

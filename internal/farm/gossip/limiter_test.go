@@ -222,7 +222,8 @@ func TestLimiterGroupsIPv6AddressesByPrefix(t *testing.T) {
 		}
 
 		if want := int64(2*maxConns - maxConnsPerNetwork); c.g.Rejected() != want {
-			t.Errorf("Rejected() after %d connections from one /64 = %d; want %d", 2*maxConns, c.g.Rejected(), want)
+			t.Errorf("of %d connections from one /64 network, %d were rejected; want %d",
+				2*maxConns, c.g.Rejected(), want)
 		}
 		if !isOpen(t, other) {
 			t.Error("a flood from one /64 network evicted a connection from another; want it to stay open")
@@ -241,7 +242,7 @@ func TestLimiterReleasesSlotsOnShutdown(t *testing.T) {
 			t.Errorf("Shutdown() = %v, pending connection open = %v; want nil, false", err, isOpen(t, conn))
 		}
 		if taken := c.port.incoming.limiter.Len(); taken != 0 {
-			t.Errorf("limiter.Len() after Shutdown = %d; want 0", taken)
+			t.Errorf("%d connection slots are in use after Shutdown; want 0", taken)
 		}
 	})
 }
@@ -254,7 +255,7 @@ func TestPortIgnoresLocalHealthChecks(t *testing.T) {
 			_ = c.dial(from, nil).Close()
 			synctest.Wait()
 			if got := c.g.Rejected(); got != want {
-				t.Errorf("Rejected() = %d after a port check from %s; want %d", got, from, want)
+				t.Errorf("counted %d rejections after a TCP health check from %s; want %d", got, from, want)
 			}
 		})
 	}

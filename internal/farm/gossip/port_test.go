@@ -113,7 +113,7 @@ func TestPortPassesTLSConnectionsToHandler(t *testing.T) {
 		<-served
 	}
 	if got := a.Rejected(); got != 0 {
-		t.Errorf("Rejected() = %d; want 0", got)
+		t.Errorf("gossip port rejected %d TLS connections; want 0", got)
 	}
 }
 
@@ -125,7 +125,7 @@ func TestPortRejectsTLSWithoutHandler(t *testing.T) {
 	}
 
 	if !isClosed(t, conn) || a.Rejected() != 1 {
-		t.Errorf("Rejected() after a TLS connection = %d; want 1 and the connection closed", a.Rejected())
+		t.Errorf("counted %d rejections after a TLS connection; want 1 and the connection closed", a.Rejected())
 	}
 }
 
@@ -153,8 +153,8 @@ func TestPortRejectsUnknownProtocols(t *testing.T) {
 	}
 }
 
-// memberlist sends an encrypted error to a client that uses the wrong key. Replaying that message with a different
-// version byte would make memberlist panic, so the port must reject it.
+// The gossip port must reject a replayed message whose encryption version was altered, because it would make memberlist
+// panic. Anyone can obtain a message to replay: memberlist sends an encrypted error to clients with the wrong key.
 func TestPortRejectsReplayWithAlteredVersion(t *testing.T) {
 	a, _ := runReal(t, encryptedConfig("a"), slog.New(slog.DiscardHandler))
 
@@ -165,7 +165,7 @@ func TestPortRejectsReplayWithAlteredVersion(t *testing.T) {
 	}
 	recorded, _ := io.ReadAll(first)
 	if len(recorded) < 6 || a.Rejected() != 1 {
-		t.Fatalf("with the wrong key, response = %d bytes, Rejected() = %d; want at least 6 bytes and 1 rejection",
+		t.Fatalf("wrong key caused a %d-byte response and %d rejections; want at least 6 bytes and 1 rejection",
 			len(recorded), a.Rejected())
 	}
 
@@ -175,7 +175,7 @@ func TestPortRejectsReplayWithAlteredVersion(t *testing.T) {
 		t.Fatal(err)
 	}
 	if !isClosed(t, second) || a.Rejected() != 2 {
-		t.Errorf("Rejected() after the replay = %d; want 2 and the connection closed", a.Rejected())
+		t.Errorf("counted %d rejections after the replayed message; want 2 and the connection closed", a.Rejected())
 	}
 }
 

@@ -177,7 +177,7 @@ func TestNewReportsAllConfigErrors(t *testing.T) {
 }
 
 // A node must recognize itself as the seed even if the seed address differs from its advertised address.
-func TestJoinWithOwnAliasAsOnlySeed(t *testing.T) {
+func TestJoinRecognizesSelfAsSeedAtDifferentAddress(t *testing.T) {
 	free, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
 		t.Fatal(err)

@@ -19,7 +19,7 @@ func testConfig() Config {
 
 // When a peer reports that an unreachable member has left, the member is removed from the ring. The report is ignored
 // if the member is alive or has restarted since it left.
-func TestTableMergesMissedLeave(t *testing.T) {
+func TestTableLearnsFromPeerThatMemberLeft(t *testing.T) {
 	now := time.Now()
 	for _, tc := range []struct {
 		name       string
@@ -44,37 +44,37 @@ func TestTableMergesMissedLeave(t *testing.T) {
 				left:   true,
 			}, now)
 			if got := len(tab.ring()) == 1; got != tc.wantInRing {
-				t.Errorf("member in ring after mergeAbsent = %v; want %v", got, tc.wantInRing)
+				t.Errorf("member is in the ring after a peer reported that it left = %v; want %v", got, tc.wantInRing)
 			}
 		})
 	}
 }
 
-func TestTableIgnoresExpiredAbsentMembers(t *testing.T) {
+func TestTableKeepsOnlyRecentlyAbsentMembers(t *testing.T) {
 	now := time.Now()
 	tab := newTable(time.Minute)
 
 	for _, gone := range []time.Duration{time.Minute, time.Hour, -time.Second} {
 		if tab.mergeAbsent(absentMember{member: member.Member{ID: "a", State: member.Active}, absentFor: gone}, now) {
-			t.Errorf("mergeAbsent(member absent for %v) = true; want false", gone)
+			t.Errorf("table accepted a member reported as absent for %v; want it ignored", gone)
 		}
 	}
 
 	recent := absentMember{member: member.Member{ID: "a", State: member.Active}, absentFor: 40 * time.Second}
 	if !tab.mergeAbsent(recent, now) || len(tab.ring()) != 1 {
-		t.Fatal("mergeAbsent did not add a recently absent member to the ring")
+		t.Fatal("member reported as absent for 40s is missing from the ring; want it added")
 	}
 
 	if _, next := tab.expire(now); !next.Equal(now.Add(20 * time.Second)) {
 		t.Errorf("next expiry is in %v; want 20s", next.Sub(now))
 	}
 	if changed, _ := tab.expire(now.Add(20 * time.Second)); !changed || len(tab.members()) != 0 {
-		t.Errorf("members() after the hold-down period = %v; want none", tab.members())
+		t.Errorf("members after the absent member expired = %v; want none", tab.members())
 	}
 }
 
-// A restarted member that never becomes active is removed from the ring when its hold-down period expires.
-func TestTableDropsStuckJoiningNodeFromRing(t *testing.T) {
+// A restarted member keeps its place in the ring for a limited time, and is removed if it does not become active.
+func TestTableRemovesNodeFromRingIfRejoinStalls(t *testing.T) {
 	now := time.Now()
 	tab := newTable(time.Minute)
 	tab.update(member.Member{ID: "a", State: member.Active}, now)

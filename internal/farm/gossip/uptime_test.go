@@ -8,7 +8,7 @@ import (
 	"github.com/pullonce/pullonce/internal/farm/member"
 )
 
-func TestMemberSinceResetsOnlyOnRestart(t *testing.T) {
+func TestMemberUptimeResetsOnlyOnRestart(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		net := newNetwork(t)
 		nodes := startFarm(t, net, 3)
@@ -16,7 +16,7 @@ func TestMemberSinceResetsOnlyOnRestart(t *testing.T) {
 
 		before, _ := nodes[0].Member("node-002")
 		if got := time.Since(before.Since); got < time.Minute || got > 2*time.Minute || !before.GoneSince.IsZero() {
-			t.Fatalf("Since = %v ago, GoneSince = %v; want 1m to 2m ago and the zero time", got, before.GoneSince)
+			t.Fatalf("member uptime = %v, GoneSince = %v; want 1m to 2m and the zero time", got, before.GoneSince)
 		}
 
 		if err := nodes[2].UpdateSelf(func(m *member.Member) { m.Zone = "zone-9" }); err != nil {

@@ -182,8 +182,8 @@ func TestLaneReplenishesFlowControlWindow(t *testing.T) {
 	}
 }
 
-// Without a message size limit, a five-byte header could make the node allocate 4 GiB. Any peer could send such a
-// header, as could an on-path attacker if the connection is unencrypted (P4).
+// An oversized message must cause a connection error (P4). Without a size limit, a peer or an on-path attacker could
+// make the node allocate 4 GiB by sending a five-byte header.
 func TestLaneFailsOnOversizedMessage(t *testing.T) {
 	address, served := serveLaneWith(t, newServer())
 	c := dialLane(t, address)
@@ -224,7 +224,8 @@ func TestLaneSendsFileSection(t *testing.T) {
 
 		err := c.Invoke(t.Context(), echoCall, section(1000, 1<<20), newMessage("", nil))
 		if c.Err() == nil || open > 0 {
-			t.Errorf("Invoke with a truncated file = %v, open files = %d; want a connection error, 0", err, open)
+			t.Errorf("sending a truncated file returned %v with %d open files; want a connection error, no open files",
+				err, open)
 		}
 	}
 }

@@ -23,7 +23,7 @@ func TestMeterAdaptsTimeoutToRecentDelays(t *testing.T) {
 			m.Observe(row.delay)
 			time.Sleep(row.elapsed)
 			if got := m.Extend(time.Second); got != row.want {
-				t.Errorf("Extend(1s) after Observe(%v) and a %v wait = %v; want %v",
+				t.Errorf("after observing a delay of %v and waiting %v, a 1s timeout is extended to %v; want %v",
 					row.delay, row.elapsed, got, row.want)
 			}
 		}
@@ -38,7 +38,7 @@ func TestMeterAdaptsTimeoutToRecentDelays(t *testing.T) {
 	})
 }
 
-func TestMeterTimeoutExcludesProcessPause(t *testing.T) {
+func TestMeterTimeoutIgnoresTimeWhileProcessIsPaused(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var m latency.Meter
 		var resumed time.Time

@@ -80,13 +80,13 @@ func newTree(t *testing.T) *tree {
 	return tr
 }
 
-func TestGatherStatusDialsOnlyForwarders(t *testing.T) {
+func TestGatherStatusConnectsOnlyToForwardingNodes(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		tr := newTree(t)
 		for range 2 {
 			reports := tr.root.GatherStatus(t.Context(), tr.members)
 			if len(reports) != 20 || tr.dials.Load() != 5 {
-				t.Errorf("GatherStatus returned %d reports using %d connections; want 20 using 5",
+				t.Errorf("GatherStatus returned %d reports over %d connections; want 20 reports over 5 connections",
 					len(reports), tr.dials.Load())
 			}
 			for id, r := range reports {
@@ -138,7 +138,7 @@ func TestForwardRejectsNonForwardableCalls(t *testing.T) {
 				_, err = stream.Recv()
 			}
 			if denied := status.Code(err) == codes.PermissionDenied; denied != (rule != forwardable) {
-				t.Errorf("Forward(%s) = %v with rule %+v; want PermissionDenied exactly if not forwardable",
+				t.Errorf("forwarding %s returned %v (access rule: %+v); want only non-forwardable calls denied",
 					call, err, rule)
 			}
 			if rule == forwardable && err != nil && !errors.Is(err, io.EOF) {

@@ -11,8 +11,8 @@ import (
 	"google.golang.org/protobuf/types/known/emptypb"
 )
 
-// A member can advertise another member's address through gossip. Neither a lane (a dedicated data connection) nor the
-// main connection may deliver a call to a node other than the intended peer (P12).
+// A call must reach only the intended peer, even if a member advertises another member's address (P12). This applies to
+// both the main connection and lanes (dedicated data connections).
 func TestTransferPieceVerifiesPeerID(t *testing.T) {
 	const call = "/pullonce.peers.Peers/Ping"
 	a := newCA(t)
@@ -44,9 +44,9 @@ func TestTransferPieceVerifiesPeerID(t *testing.T) {
 	}
 
 	if usedLane, err := transfer("server"); err != nil || !usedLane {
-		t.Fatalf("TransferPiece with the correct peer ID = %v, usedLane = %t; want nil, true", err, usedLane)
+		t.Fatalf("transfer to the correct peer returned %v (used a lane: %t); want success over a lane", err, usedLane)
 	}
 	if usedLane, err := transfer("other"); status.Code(err) != codes.Unavailable {
-		t.Errorf("TransferPiece with the wrong peer ID = %v, usedLane = %t; want Unavailable", err, usedLane)
+		t.Errorf("transfer with the wrong peer ID returned %v (used a lane: %t); want Unavailable", err, usedLane)
 	}
 }

@@ -108,7 +108,7 @@ func TestRecordConnBatchesWrites(t *testing.T) {
 		}
 	}
 
-	write(last) // without a preceding call to expect, a record is sent immediately
+	write(last) // no batch has been started, so the record is sent immediately
 	if len(s.writes) != 1 {
 		t.Fatalf("socket writes after an unbatched record = %d; want 1", len(s.writes))
 	}
@@ -138,7 +138,7 @@ func TestRecordConnBatchesWrites(t *testing.T) {
 	}
 }
 
-func TestRecordConnKeepsAlertOrderInBatch(t *testing.T) {
+func TestRecordConnKeepsTLSAlertInOrderWhenBatching(t *testing.T) {
 	s := &fakeConn{}
 	c := newRecordConn(s, newIOBuffers(), nil)
 	full, alert := record(maxPlaintext+recordOverhead, 1), record(2+recordOverhead, 3)
@@ -153,7 +153,7 @@ func TestRecordConnKeepsAlertOrderInBatch(t *testing.T) {
 	}
 
 	if err := c.flush(); err != nil || !bytes.Equal(bytes.Join(s.writes, nil), want) {
-		t.Errorf("flush() = %v; want nil and all records sent in order", err)
+		t.Errorf("flushing the batch returned %v; want no error and all records sent in order", err)
 	}
 }
 
@@ -172,7 +172,8 @@ func TestRecordConnWriteErrorIsPermanent(t *testing.T) {
 
 	s.failAt = 0
 	if _, err := c.Write(full); !errors.Is(err, errInjected) || len(s.writes) != 0 {
-		t.Errorf("Write after a failure = %v with %d socket writes; want %v with 0", err, len(s.writes), errInjected)
+		t.Errorf("Write after a failure returned %v and made %d socket writes; want %v and no writes",
+			err, len(s.writes), errInjected)
 	}
 	if c.batch != nil {
 		t.Error("write buffer is still held after a failure; want it released")
@@ -186,7 +187,7 @@ func TestRecordConnReleasesBufferOnReadError(t *testing.T) {
 	}
 }
 
-// Each connection transfers 1 MiB in both directions and then becomes idle, at which point it must release its buffers.
+// A connection must release its buffers when it becomes idle after transferring data.
 func TestIdleStreamReleasesBuffers(t *testing.T) {
 	const connections = 100
 	a := newCA(t)
@@ -235,7 +236,7 @@ func TestIdleStreamReleasesBuffers(t *testing.T) {
 	}
 }
 
-func TestRecordConnReadTimeoutHoldsNoBuffer(t *testing.T) {
+func TestRecordConnReleasesBufferOnReadTimeout(t *testing.T) {
 	a := newCA(t)
 	l := listenTCP(t)
 	defer func() { _ = l.Close() }()

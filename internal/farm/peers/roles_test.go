@@ -81,19 +81,20 @@ func TestRolesEnforcedForEveryMethod(t *testing.T) {
 				err := invoke(t.Context(), from, address, call)
 				reached := handled.Swap(0) > 0
 				if status.Code(err) != want || reached != (want == codes.OK) {
-					t.Errorf("%s from %s to %s = %v, handled: %t; want %v", call, caller, callee, err, reached, want)
+					t.Errorf("calling %s from %s to %s returned %v (reached the handler: %t); want code %v",
+						call, caller, callee, err, reached, want)
 				}
 			}
 		}
 	}
 }
 
-func TestRolesDenyMethodWithoutRule(t *testing.T) {
+func TestRolesDenyMethodWithoutAccessRule(t *testing.T) {
 	a := newCA(t)
 	address, _ := serveAllMethods(t, a, "server-2")
 	err := invoke(t.Context(), tlsNetwork(t, a, "server-1", nil), address, "/pullonce.peers.Peers/New")
 	if status.Code(err) != codes.PermissionDenied {
-		t.Errorf("call without a rule = %v; want PermissionDenied", err)
+		t.Errorf("calling a method that has no access rule returned %v; want PermissionDenied", err)
 	}
 }
 

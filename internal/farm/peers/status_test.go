@@ -59,25 +59,25 @@ func TestProbeSetsPeerStatusTemporarily(t *testing.T) {
 				began := time.Now()
 				reachable := n.Reachable(t.Context(), member.Member{ID: row.id, PeerAddr: "server"})
 				if got, took := n.StatusOf(row.id), time.Since(began); got != row.want || took != row.took {
-					t.Errorf("StatusOf = %v after %v; want %v after %v", got, took, row.want, row.took)
+					t.Errorf("peer status = %v after probing for %v; want %v after %v", got, took, row.want, row.took)
 				}
 
 				want := row.want == Responsive
 				if reachable != want || slices.Contains(n.Lost(), row.id) == want {
-					t.Errorf("Reachable() = %v, Lost() = %v; want %v, with the peer listed only if unreachable",
+					t.Errorf("peer reachable = %v, lost peers = %v; want %v, and the peer listed only if unreachable",
 						reachable, n.Lost(), want)
 				}
 
 				time.Sleep(timing.IdleTimeout + timing.HintTTL)
 				if lost := n.Lost(); len(lost) > 0 {
-					t.Errorf("Lost() after the probe result expired = %v; want none", lost)
+					t.Errorf("lost peers after the probe result expired = %v; want none", lost)
 				}
 			})
 		})
 	}
 }
 
-func TestProbeIsSharedAndOutlivesCaller(t *testing.T) {
+func TestProbeIsReusedAndContinuesAfterCallerReturns(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := newProber(t, sleepFor(5*timing.MinHedgeDelay))
 		first := n.startProbe(probeTarget)
@@ -87,7 +87,7 @@ func TestProbeIsSharedAndOutlivesCaller(t *testing.T) {
 
 		<-first.done
 		if got := n.StatusOf(probeTarget.ID); got != Responsive {
-			t.Errorf("StatusOf() after a late reply = %v; want Responsive", got)
+			t.Errorf("peer status after a late reply = %v; want Responsive", got)
 		}
 		if got := n.HedgeDelay(); got <= timing.MinHedgeDelay {
 			t.Errorf("HedgeDelay() after a late reply = %v; want more than %v", got, timing.MinHedgeDelay)
@@ -95,7 +95,7 @@ func TestProbeIsSharedAndOutlivesCaller(t *testing.T) {
 	})
 }
 
-func TestProbeCallerTimeoutDoesNotMarkPeerLost(t *testing.T) {
+func TestProbeDoesNotMarkPeerLostWhenCallerTimesOut(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := newProber(t, sleepFor(timing.MinHedgeDelay/2))
 		ctx, cancel := context.WithTimeout(t.Context(), timing.MinHedgeDelay/4)
@@ -103,7 +103,7 @@ func TestProbeCallerTimeoutDoesNotMarkPeerLost(t *testing.T) {
 		n.Reachable(ctx, probeTarget)
 		synctest.Wait()
 		if lost := n.Lost(); len(lost) > 0 {
-			t.Errorf("Lost() after the caller timed out = %v; want none", lost)
+			t.Errorf("lost peers after the caller timed out = %v; want none", lost)
 		}
 	})
 }
@@ -126,7 +126,7 @@ func TestProbeReachesRestartedPeerImmediately(t *testing.T) {
 	})
 }
 
-func TestHedgeDelayGrowsAfterProcessPause(t *testing.T) {
+func TestProbeWaitsLongerAfterProcessPause(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := newProber(t, sleepFor(3*timing.MinHedgeDelay))
 		n.RecordPause(time.Hour)
@@ -140,13 +140,13 @@ func TestHedgeDelayGrowsAfterProcessPause(t *testing.T) {
 
 		time.Sleep(time.Hour)
 		if got := n.HedgeDelay(); got != timing.MinHedgeDelay || n.CPUDelay() != 0 {
-			t.Errorf("an hour later: HedgeDelay = %v, CPUDelay = %v; want %v, 0", got, n.CPUDelay(),
-				timing.MinHedgeDelay)
+			t.Errorf("an hour after the process paused: HedgeDelay = %v, CPUDelay = %v; want %v and no CPU delay",
+				got, n.CPUDelay(), timing.MinHedgeDelay)
 		}
 	})
 }
 
-func TestWatchCancelsOnlyIfPeerUnresponsive(t *testing.T) {
+func TestWatchCancelsCallOnlyIfPeerIsUnresponsive(t *testing.T) {
 	for delay, want := range map[time.Duration]error{0: nil, time.Hour: ErrUnresponsive} {
 		synctest.Test(t, func(t *testing.T) {
 			err := newProber(t, sleepFor(delay)).Watch(t.Context(), probeTarget, sleepFor(time.Minute))

@@ -60,7 +60,7 @@ func TestStreamCloseOrDeadlineUnblocksWrite(t *testing.T) {
 	}
 }
 
-func TestStreamChurnUnderLoad(t *testing.T) {
+func TestStreamDataIsIntactWhileOthersOpenAndClose(t *testing.T) {
 	a := newCA(t)
 	l := listenTCP(t)
 	accepted := make(chan net.Conn, 64)

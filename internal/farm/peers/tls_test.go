@@ -277,7 +277,7 @@ func TestTLSCertificateRejectionMarksPeerDown(t *testing.T) {
 					t.Error("Reachable(node in another farm) = true; want false")
 				}
 				if took := time.Since(began); took > 0 || client.StatusOf("server") != Down {
-					t.Errorf("StatusOf() = %v after %v; want Down immediately", client.StatusOf("server"), took)
+					t.Errorf("peer status = %v after %v; want Down immediately", client.StatusOf("server"), took)
 				}
 				if got := strings.Count(log.String(), "WARN"); got != 1 || client.tlsFailures.count.Load() < 1 {
 					t.Errorf("logged %d warnings and counted %d TLS failures; want 1 and at least 1:\n%s",
@@ -311,7 +311,7 @@ func TestProbeReachesHealthyMember(t *testing.T) {
 			t.Error("Reachable(healthy member) = false; want true")
 		}
 		if c := client.conns["server"]; c.activity.lastByte.Load() == 0 {
-			t.Error("lastByte after a successful probe = 0; want the time of the last read")
+			t.Error("connection has no recorded activity after a successful probe; want the time of the last read")
 		}
 		client.Close()
 	})
@@ -381,7 +381,7 @@ func TestIdleConnMemoryUsage(t *testing.T) {
 	}
 }
 
-func TestPingBackUsesIDFromCertificate(t *testing.T) {
+func TestPingBackIdentifiesCallerByCertificate(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		a := newCA(t)
 		l := bufconn.Listen(64 << 10)
