@@ -91,7 +91,7 @@ func hostedRequests(path string, blob, manifest oci.Digest, upload string) map[s
 
 // Every request to a hosted repository is authorized before any lookup, so a denial does not reveal whether the
 // repository exists.
-func TestAuthCoversAllHostedRequests(t *testing.T) {
+func TestAuthGuardsAllHostedRepositoryEndpoints(t *testing.T) {
 	server := registrytest.ServeHosted(t, withUsers(t), registrytest.NewHosted(t, nil))
 	blob, manifest := pushAs(t, server, basicAuth("alice"), "team/app", "1")
 
@@ -117,7 +117,7 @@ func TestAuthCoversAllHostedRequests(t *testing.T) {
 			if c.allowed&action != 0 {
 				got := registrytest.Send(t, server, "localhost", method, target, nil, c.header...)
 				if got.Status != http.StatusOK {
-					t.Errorf("%s as %s = %d %s; want 200", request, user, got.Status, got.Body)
+					t.Errorf("%s as user %s = %d %s; want 200", request, user, got.Status, got.Body)
 				}
 				continue
 			}
@@ -169,7 +169,7 @@ func TestMountRequiresReadAccessToSource(t *testing.T) {
 		"",
 	} {
 		if status := mount("bob", private, from); status != http.StatusAccepted {
-			t.Errorf("mount with query %q without read access = %d; want 202 (upload required)", from, status)
+			t.Errorf("blob mount with query %q and no read access = %d; want 202 (upload required)", from, status)
 		}
 	}
 
@@ -230,11 +230,11 @@ func TestCatalogPaginatesReadableRepositories(t *testing.T) {
 	for _, n := range []int{1, 3, 7, 14, 100} {
 		names, pages := list(n)
 		if want := max(1, (len(public)+n-1)/n); !slices.Equal(names, public) || pages != want {
-			t.Errorf("anonymous listing with n=%d returned %d pages with %v; want %d pages with %v",
+			t.Errorf("anonymous listing with page size %d returned %d pages with %v; want %d pages with %v",
 				n, pages, names, want, public)
 		}
 		if names, _ := list(n, "Authorization", basicAuth("bob")); !slices.Equal(names, all) {
-			t.Errorf("authenticated listing with n=%d = %v; want %v", n, names, all)
+			t.Errorf("repositories listed for bob with page size %d = %v; want %v", n, names, all)
 		}
 	}
 
@@ -286,8 +286,9 @@ func TestAuthRequiredAtFarmHostname(t *testing.T) {
 	}
 }
 
-// The mirror answers an anonymous request for /v2/ with the upstream's challenge, unless that challenge includes Basic.
-func TestChallengeOnBaseEndpoint(t *testing.T) {
+// When an anonymous client requests /v2/, the mirror forwards the upstream's WWW-Authenticate challenge, unless the
+// challenge offers Basic authentication.
+func TestChallengeFromUpstreamIsSentOnBaseEndpoint(t *testing.T) {
 	const challenge = `Bearer realm="https://auth.docker.io/token",service="registry.docker.io"`
 	upstreamChallenge := challenge
 	cfg := withUsers(t)
@@ -328,8 +329,8 @@ func TestChallengeOnBaseEndpoint(t *testing.T) {
 	}
 }
 
-// If a mirror sends a Basic challenge for any path, dockerd replies with the user's Docker Hub password. The node must
-// therefore send such challenges to dockerd only at the farm's hostname.
+// The node must request Basic authentication from dockerd only at the farm's hostname. At any other address, dockerd
+// treats the node as a mirror and would send it the user's Docker Hub password.
 func TestChallengeUsesBasicOnlyAtFarmHostname(t *testing.T) {
 	cfg := withUsers(t)
 	cfg.Hosts = []string{"registry.example"}
@@ -434,7 +435,7 @@ func (c *authRecorder) Allow(_ context.Context, r auth.Request) error {
 }
 
 // The handler must authorize each GET or HEAD request before it reads from the registry.
-func TestAuthPrecedesRegistryReads(t *testing.T) {
+func TestAuthIsCheckedBeforeReadingRegistry(t *testing.T) {
 	registry := &authRecorder{Memory: registrytest.NewMemory(), err: oci.ErrDenied}
 	img := registry.AddImage("docker.io", "library/app", "1")
 	registry.Fault = func(context.Context) error {
@@ -457,7 +458,7 @@ func TestAuthPrecedesRegistryReads(t *testing.T) {
 			registry.requests = nil
 			got := send(t, server, method, "/v2/library/app"+path, "Accept", "a/b")
 			if got.Status != http.StatusForbidden || len(registry.requests) != 1 {
-				t.Fatalf("%s %s = %d after %d Allow calls; want 403 after 1 call",
+				t.Fatalf("%s %s = %d after %d permission checks; want 403 after 1 check",
 					method, path, got.Status, len(registry.requests))
 			}
 			r := registry.requests[0]
@@ -469,7 +470,7 @@ func TestAuthPrecedesRegistryReads(t *testing.T) {
 	}
 }
 
-func TestAuthPassesCallerToRegistry(t *testing.T) {
+func TestAuthPassesClientIdentityToRegistry(t *testing.T) {
 	registry := &authRecorder{Memory: registrytest.NewMemory()}
 	registry.AddImage("docker.io", "library/app", "1")
 	server := serve(t, registrytest.Config(), registry)
@@ -520,7 +521,7 @@ func TestAuthDetectsLocalCallers(t *testing.T) {
 	}
 }
 
-func TestAuthErrorResponses(t *testing.T) {
+func TestAuthErrorsMapToStatusAndChallenge(t *testing.T) {
 	const challenge = `Bearer realm="https://auth.docker.io/token",service="registry.docker.io",` +
 		`scope="repository:library/app:pull"`
 	registry := &authRecorder{Memory: registrytest.NewMemory()}
@@ -545,21 +546,21 @@ func TestAuthErrorResponses(t *testing.T) {
 		got := send(t, server, "GET", "/v2/library/app/manifests/1")
 		registrytest.WantError(t, c.err.Error(), got, c.status, c.code)
 		if got.Header.Get("WWW-Authenticate") != c.challenge {
-			t.Errorf("GET with Allow error %q returned challenge %q; want %q",
+			t.Errorf("GET denied with error %q returned WWW-Authenticate %q; want %q",
 				c.err, got.Header.Get("WWW-Authenticate"), c.challenge)
 		}
 
 		head := send(t, server, "HEAD", "/v2/library/app/manifests/1")
 		if head.Status != c.status || head.Body != "" || head.Header.Get("WWW-Authenticate") != c.challenge {
-			t.Errorf("HEAD with Allow error %q = %d, body %q, challenge %q; want %d, no body, challenge %q",
+			t.Errorf("HEAD denied with error %q = %d, body %q, challenge %q; want %d, no body, challenge %q",
 				c.err, head.Status, head.Body, head.Header.Get("WWW-Authenticate"), c.status, c.challenge)
 		}
 	}
 }
 
-// With the containerd image store, Docker answers a mirror's challenge by retrying with anonymous tokens. Omitting the
-// challenge makes it fall back sooner to the upstream, where it uses its credentials.
-func TestChallengeOmittedForDockerContainerdStore(t *testing.T) {
+// The mirror omits the WWW-Authenticate challenge if the client is Docker with the containerd image store. Given a
+// challenge, Docker would retry with anonymous tokens, which delays its fallback to an authenticated upstream pull.
+func TestChallengeOmittedForDockerWithContainerdStore(t *testing.T) {
 	const (
 		challenge       = `Bearer realm="https://auth.docker.io/token"`
 		classicStore    = "docker/29.8.1 go/go1.26 os/linux UpstreamClient(Docker-Client/29.5.2)"
@@ -581,7 +582,8 @@ func TestChallengeOmittedForDockerContainerdStore(t *testing.T) {
 	} {
 		got := send(t, server, "GET", c.path, "User-Agent", c.agent)
 		if header := got.Header.Get("WWW-Authenticate"); got.Status != http.StatusUnauthorized || header != c.want {
-			t.Errorf("GET %s as %s = %d, challenge %q; want 401, %q", c.path, c.agent, got.Status, header, c.want)
+			t.Errorf("GET %s with User-Agent %s = %d with challenge %q; want 401 with challenge %q",
+				c.path, c.agent, got.Status, header, c.want)
 		}
 	}
 
@@ -632,7 +634,8 @@ func FuzzAuthorization(f *testing.F) {
 			calls := len(registry.requests) - before
 			challenge := w.Header().Get("WWW-Authenticate")
 			if calls != 0 || w.Code != http.StatusBadRequest && w.Code != http.StatusUnauthorized || challenge != "" {
-				t.Errorf("Authorization %q: status %d, %d Allow calls, challenge %q; want 400 or 401, 0 calls, none",
+				t.Errorf("GET with Authorization %q = %d after %d Allow calls, with challenge %q; "+
+					"want 400 or 401 with no Allow calls and no challenge",
 					r.Header["Authorization"], w.Code, calls, challenge)
 			}
 			return
@@ -647,8 +650,8 @@ func FuzzAuthorization(f *testing.F) {
 	})
 }
 
-// A web page can make a browser send GET requests to any address. If the node served them, the page could fill the
-// cache and exhaust the upstream's pull limit.
+// The node rejects requests that a browser sends on behalf of a web page. Otherwise, any page could fill the cache and
+// exhaust the upstream's pull limit.
 func TestAuthDeniesCrossSiteRequests(t *testing.T) {
 	registry := &authRecorder{Memory: registrytest.NewMemory()}
 	registry.AddImage("docker.io", "library/app", "1")
@@ -666,7 +669,7 @@ func TestAuthDeniesCrossSiteRequests(t *testing.T) {
 		}
 	}
 	if len(registry.requests) != 0 {
-		t.Errorf("Allow was called %d times; want 0", len(registry.requests))
+		t.Errorf("cross-site requests reached the registry's permission check %d times; want 0", len(registry.requests))
 	}
 
 	if a := send(t, server, "GET", "/v2/library/app/manifests/1", "Sec-Fetch-Site", "none"); a.Status != http.StatusOK {

@@ -112,7 +112,7 @@ func TestRequestWithInvalidURLIsRejected(t *testing.T) {
 	}
 }
 
-func TestRequestWithHarmlessEscapesIsAccepted(t *testing.T) {
+func TestRequestWithSafePercentEncodingIsAccepted(t *testing.T) {
 	registry := registrytest.NewMemory()
 	img := registry.AddImage("docker.io", "library/app", "1")
 	server := serve(t, registrytest.Config(), registry)
@@ -138,7 +138,7 @@ func TestRequestWithMalformedHTTPIsRejected(t *testing.T) {
 		"non-HTTP data":            "\x16\x03\x01 hello\r\n\r\n",
 	} {
 		if status, body := sendRaw(t, server, request); status != 400 {
-			t.Errorf("%s: response = %d %s; want 400", name, status, body)
+			t.Errorf("response to a request with %s = %d %s; want 400", name, status, body)
 		}
 	}
 

@@ -9,8 +9,8 @@ import (
 	"github.com/pullonce/pullonce/test/registrytest"
 )
 
-// Clients must not send a password to the wrong registry. The node therefore forwards a Basic challenge only if the ns
-// parameter specifies an upstream other than Docker Hub. Bearer challenges have no such restriction.
+// The node forwards a Basic authentication challenge only if the ns query parameter names an upstream other than Docker
+// Hub, so that clients never send a password to the wrong registry. Bearer challenges have no such restriction.
 func TestChallengeForwardingDependsOnNamespace(t *testing.T) {
 	const basic, bearer = `Basic realm="x"`, `Bearer realm="https://x/"`
 	cfg := withUsers(t)
@@ -32,7 +32,7 @@ func TestChallengeForwardingDependsOnNamespace(t *testing.T) {
 			sent := registrytest.Send(t, server, "localhost", "GET", "/v2/"+path,
 				nil).Header.Get("WWW-Authenticate") == challenge
 			if wantSent := map[string]bool{basic: want.basic, bearer: want.bearer}[challenge]; sent != wantSent {
-				t.Errorf("GET %s: challenge %s forwarded = %t; want %t", path, challenge, sent, wantSent)
+				t.Errorf("GET %s: upstream challenge %s was forwarded = %t; want %t", path, challenge, sent, wantSent)
 			}
 		}
 	}

@@ -83,7 +83,7 @@ func (c client) checkDigest(got registrytest.Response, digest string) {
 		c.t.Errorf("body digest = %s; want %s", d, digest)
 	}
 	if got.Header.Get("Content-Encoding") != "" {
-		c.t.Errorf("%s: Content-Encoding = %s; want none", digest, got.Header.Get("Content-Encoding"))
+		c.t.Errorf("Content-Encoding for %s = %s; want none", digest, got.Header.Get("Content-Encoding"))
 	}
 }
 

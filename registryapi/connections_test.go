@@ -100,14 +100,14 @@ func TestConnectionLimitIsSeparateForLoopback(t *testing.T) {
 		for i := range 30 {
 			localClosed, remoteClosed := isClosed(local[i]), isClosed(remote[i])
 			if localClosed != (i < 10) || remoteClosed != (i < 10) {
-				t.Errorf("connection %d: loopback closed = %v, remote closed = %v; want %v for both",
+				t.Errorf("loopback connection %d closed = %v, its remote counterpart closed = %v; want %v for both",
 					i, localClosed, remoteClosed, i < 10)
 			}
 		}
 	})
 }
 
-func TestConnectionLimitPerAddress(t *testing.T) {
+func TestConnectionLimitAppliesPerClientAddress(t *testing.T) {
 	for name, address := range map[string]func(i int) string{
 		"IPv4":        func(int) string { return "192.0.2.1" },
 		"IPv6 subnet": func(i int) string { return fmt.Sprintf("2001:db8::%x", i+1) },
@@ -122,7 +122,7 @@ func TestConnectionLimitPerAddress(t *testing.T) {
 
 				for i, conn := range flood {
 					if isClosed(conn) != (i < 300-256) {
-						t.Fatalf("isClosed(connection %d) = %v; want only the newest 256 connections to stay open",
+						t.Fatalf("connection %d of 300 closed = %v; want only the newest 256 to stay open",
 							i, isClosed(conn))
 					}
 				}

@@ -31,8 +31,8 @@ func serveContainers(t *testing.T, cfg registrytest.HostedSetup, f *registrytest
 	return server
 }
 
-// The container port is read-only and ignores p2pengine grants. This applies even to loopback clients, which have more
-// permissions on the other ports (P6).
+// The port for local containers is read-only, and does not accept the secrets (grants) that authorize p2pengine's
+// pulls. This applies even to loopback clients, which have more permissions on the other ports (P6).
 func TestContainerPortAllowsOnlyAuthorizedReads(t *testing.T) {
 	cfg := withUsers(t)
 	cfg.Grants = p2pengineapi.Grants(func(string, oci.Repository) bool {

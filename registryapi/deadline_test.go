@@ -237,7 +237,7 @@ func TestBlobFailureAbortsResponse(t *testing.T) {
 	}
 }
 
-func TestBlobOversizedFirstWriteReturns500(t *testing.T) {
+func TestBlobLargerThanDeclaredSizeReturns500(t *testing.T) {
 	b := &stubBlob{size: 6, write: func(_ context.Context, w io.Writer) error {
 		_, err := io.Copy(w, strings.NewReader("script and more"))
 		return err
@@ -254,7 +254,7 @@ func TestBlobOversizedFirstWriteReturns500(t *testing.T) {
 }
 
 // A client that stops reading a blob is disconnected after ClientTimeout (P4).
-func TestClientTimeoutDuringBlobDownload(t *testing.T) {
+func TestClientTimeoutAbortsStalledBlobDownload(t *testing.T) {
 	b := &stubBlob{size: 1 << 20, write: func(_ context.Context, w io.Writer) error {
 		_, err := w.Write(make([]byte, 1<<20))
 		return err
@@ -276,7 +276,7 @@ func TestClientTimeoutDuringBlobDownload(t *testing.T) {
 	})
 }
 
-func TestClientTimeoutDuringManifestDownload(t *testing.T) {
+func TestClientTimeoutAbortsStalledManifestDownload(t *testing.T) {
 	registry := registrytest.NewMemory()
 	registry.AddManifest(oci.Repository{Upstream: "docker.io", Path: "library/app"}, "1", oci.MediaTypeOCIManifest,
 		map[string]string{"x": strings.Repeat("x", 1<<20)})
@@ -311,7 +311,7 @@ func TestClientDisconnectCancelsRequest(t *testing.T) {
 	})
 }
 
-func TestClientTimeoutDuringRequestHeaders(t *testing.T) {
+func TestClientTimeoutAbortsIncompleteRequest(t *testing.T) {
 	withPipeServer(t, registrytest.NewMemory(), func(t *testing.T, p *registrytest.Pipes) {
 		start := time.Now()
 		conn := p.Dial()

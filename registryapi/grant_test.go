@@ -14,7 +14,8 @@ import (
 	"github.com/pullonce/pullonce/test/registrytest"
 )
 
-// A p2pengine grant gives read-only access to a single repository, and is valid only over loopback (P6).
+// A grant is a secret that p2pengine uses to authorize a pull. It gives read-only access to a single repository, and is
+// valid only over loopback (P6).
 func TestEngineGrantAllowsOnlyLocalReads(t *testing.T) {
 	const (
 		secret    = "SECRET"

@@ -72,7 +72,7 @@ func TestMetricsCountAbortedResponses(t *testing.T) {
 	func() {
 		defer func() {
 			if got := recover(); got != any(http.ErrAbortHandler) {
-				t.Errorf("recover() after a failed blob write = %v; want http.ErrAbortHandler", got)
+				t.Errorf("handler panicked with %v after a failed blob write; want http.ErrAbortHandler", got)
 			}
 		}()
 		handler.ServeHTTP(httptest.NewRecorder(), r)

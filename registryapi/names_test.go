@@ -42,7 +42,7 @@ func TestTagListLinkEscapesSpaces(t *testing.T) {
 
 // containerd always sends an image's registry host in the ns parameter, even if that host is the mirror itself. The
 // node must not mistake its own address for an upstream.
-func TestNamespaceIgnoresOwnAddress(t *testing.T) {
+func TestNamespaceParameterIgnoresNodeAddress(t *testing.T) {
 	registry := registrytest.NewMemory()
 	registry.AddImage("docker.io", "library/app", "1")
 	registry.AddImage("quay.io", "team/tool", "1")

@@ -96,8 +96,9 @@ func newMirror(t *testing.T, url string, plan mirror.Policy) *mirror.Mirror {
 	return m
 }
 
-// If a pin expires between a request's access check and its manifest lookup, both must use the pinned digest.
-func TestPinAppliesToEntireRequest(t *testing.T) {
+// A request for a pinned tag must return the pinned digest, even if the pin expires between the request's access check
+// and its manifest lookup.
+func TestPinExpiryDoesNotAffectRequestInProgress(t *testing.T) {
 	registry, err := hub.Start(hub.Config{})
 	if err != nil {
 		t.Fatal(err)

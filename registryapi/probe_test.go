@@ -13,9 +13,9 @@ import (
 	"github.com/pullonce/pullonce/test/registrytest"
 )
 
-// The handler records a probe request without updating metrics or calling its dependencies. The test's Registry,
-// Hosting and Recorder panic if they are called.
-func TestProbeIsRecordedWithoutSideEffects(t *testing.T) {
+// A probe is a pull of a reserved image name that tests whether an engine uses the node. The handler must record it
+// without updating metrics or calling its dependencies, which panic in this test.
+func TestProbeRequestIsRecordedWithoutSideEffects(t *testing.T) {
 	const node = "http://127.0.0.1:5000"
 	const path = oci.ProbePrefix + "abc"
 	for url, registry := range map[string]string{

@@ -12,13 +12,13 @@ import (
 	"github.com/pullonce/pullonce/test/registrytest"
 )
 
-func TestBaseEndpoint(t *testing.T) {
+func TestBaseEndpointReportsAPIVersion(t *testing.T) {
 	server := serve(t, registrytest.Config(), registrytest.NewMemory())
 	for _, path := range []string{"/v2/", "/v2"} {
 		got := send(t, server, "GET", path)
 		if got.Status != 200 ||
 			got.Header.Get("Docker-Distribution-Api-Version") != "registry/2.0" || got.Body != "{}" {
-			t.Errorf("GET %s = %d %q %q; want 200 registry/2.0 {}", path, got.Status,
+			t.Errorf("GET %s = %d, API version %q, body %q; want 200, registry/2.0, {}", path, got.Status,
 				got.Header.Get("Docker-Distribution-Api-Version"), got.Body)
 		}
 	}
@@ -42,7 +42,7 @@ func TestManifestIsServedUnchanged(t *testing.T) {
 				want = ""
 			}
 			if got.Status != 200 || got.Body != want || got.Length != img.Index.Size {
-				t.Errorf("%s manifest %s = %d, Content-Length %d, body %q; want 200, %d, %q",
+				t.Errorf("%s manifest %s = %d, Content-Length %d, body %q; want 200, Content-Length %d, body %q",
 					method, ref, got.Status, got.Length, got.Body, img.Index.Size, want)
 			}
 
@@ -156,7 +156,7 @@ func TestManifestCorruptionReturns500(t *testing.T) {
 	}
 }
 
-func TestBlobGetAndHead(t *testing.T) {
+func TestBlobIsServedWithDigestHeaders(t *testing.T) {
 	registry := registrytest.NewMemory()
 	img := registry.AddImage("quay.io", "team/tool", "1")
 	server := serve(t, registrytest.Config(), registry)
@@ -173,7 +173,7 @@ func TestBlobGetAndHead(t *testing.T) {
 			}
 		}
 		if got.Status != 200 || got.Length != layer.Size || got.Body != want {
-			t.Errorf("%s blob = %d, Content-Length %d, %d body bytes; want 200, %d, %d",
+			t.Errorf("%s blob = %d, Content-Length %d, %d body bytes; want 200, Content-Length %d, %d body bytes",
 				method, got.Status, got.Length, len(got.Body), layer.Size, len(want))
 		}
 
@@ -191,7 +191,7 @@ func TestBlobGetAndHead(t *testing.T) {
 	}
 }
 
-func TestBlobWithZeroLength(t *testing.T) {
+func TestBlobWithZeroLengthIsServed(t *testing.T) {
 	registry := registrytest.NewMemory()
 	repo := oci.Repository{Upstream: "docker.io", Path: "library/app"}
 	d := registry.AddBlob(repo, nil).Digest
@@ -220,7 +220,7 @@ func TestBlobIsScopedToRepository(t *testing.T) {
 		send(t, server, "GET", path, "If-None-Match", "*"), 404, "BLOB_UNKNOWN")
 }
 
-func TestRangeRequests(t *testing.T) {
+func TestRangeRequestReturnsRequestedBytes(t *testing.T) {
 	registry := registrytest.NewMemory()
 	img := registry.AddImage("docker.io", "library/app", "1")
 	server := serve(t, registrytest.Config(), registry)
@@ -281,7 +281,7 @@ func TestRangeRequests(t *testing.T) {
 	}
 }
 
-func TestRangeNotSatisfiable(t *testing.T) {
+func TestRangeNotSatisfiableReturns416(t *testing.T) {
 	registry := registrytest.NewMemory()
 	img := registry.AddImage("docker.io", "library/app", "1")
 	server := serve(t, registrytest.Config(), registry)
@@ -324,7 +324,7 @@ func TestIfNoneMatchReturns304(t *testing.T) {
 			got := send(t, server, "GET", path, "If-None-Match", value)
 			if got.Status != want ||
 				got.Header.Get("Etag") != etag || got.Header.Get("Docker-Content-Digest") != d.String() {
-				t.Errorf("GET %s with If-None-Match %s = %d, ETag %s; want %d, %s",
+				t.Errorf("GET %s with If-None-Match %s = %d with ETag %s; want %d with ETag %s",
 					path, value, got.Status, got.Header.Get("Etag"), want, etag)
 			}
 			if want == 304 && got.Body != "" {
@@ -386,7 +386,7 @@ func TestTagListWithUnsupportedLinkReturns404(t *testing.T) {
 	}
 }
 
-func TestReferrersEndpoint(t *testing.T) {
+func TestReferrersForwardsArtifactTypeFilter(t *testing.T) {
 	registry := registrytest.NewMemory()
 	const index = `{"schemaVersion":2,"mediaType":"application/vnd.oci.image.index.v1+json","manifests":[]}`
 	var gotType string
@@ -403,7 +403,7 @@ func TestReferrersEndpoint(t *testing.T) {
 	} {
 		got := send(t, server, "GET", "/v2/library/app/referrers/"+registrytest.UnknownDigest+test.query)
 		if got.Status != 200 || got.Body != index || got.Header.Get("Content-Type") != oci.MediaTypeOCIIndex {
-			t.Errorf("GET referrers%s = %d %s %s; want 200 with an empty OCI index",
+			t.Errorf("GET referrers%s = %d, Content-Type %s, body %s; want 200 with an empty OCI index",
 				test.query, got.Status, got.Header.Get("Content-Type"), got.Body)
 		}
 		if gotType != test.artifactType || got.Header.Get("OCI-Filters-Applied") != test.applied {

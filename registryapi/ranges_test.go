@@ -23,7 +23,7 @@ func FuzzRange(f *testing.F) {
 
 		spans, known, ok := parseRange(text)
 		if ok && (!known || len(spans) == 0) {
-			t.Fatalf("parseRange(%q) = %v, %t, %t; want a known unit and at least one span on success",
+			t.Fatalf("parseRange(%q) = ranges %v, known unit %t, ok %t; want a known unit and a range when ok",
 				text, spans, known, ok)
 		}
 

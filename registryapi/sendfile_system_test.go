@@ -24,7 +24,7 @@ func TestSystemBlobFilesUseSendfile(t *testing.T) {
 		os.Args[0], "-test.run", "^TestSendfileHelperProcess$", "-test.v")
 	cmd.Env = append(os.Environ(), tracedEnv+"=1")
 	if output, err := cmd.CombinedOutput(); err != nil {
-		t.Fatalf("%v: %v\n%s", cmd.Args, err, output)
+		t.Fatalf("running %v: %v\n%s", cmd.Args, err, output)
 	}
 
 	trace, err := os.ReadFile(out)

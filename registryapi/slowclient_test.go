@@ -127,11 +127,11 @@ func TestClientTimeoutResetsOnProgress(t *testing.T) {
 	writer.mu.Lock()
 	defer writer.mu.Unlock()
 	if writer.expired == 0 {
-		t.Error("no write deadline expired; the test needs at least one")
+		t.Error("no write deadline expired during the download; want at least one")
 	}
 }
 
-func TestClientTimeoutDuringSendfile(t *testing.T) {
+func TestClientTimeoutAbortsStalledSendfile(t *testing.T) {
 	cfg := registrytest.Config()
 	cfg.ClientTimeout = 100 * time.Millisecond
 	data := randomBytes(16 << 20)

@@ -71,7 +71,7 @@ func TestOwnerMatchesConsistentHashLibrary(t *testing.T) {
 }
 
 // The ring depends only on the current members, regardless of the order in which they joined or left (P7).
-func TestUpdateIsIndependentOfHistory(t *testing.T) {
+func TestUpdateIsIndependentOfJoinOrder(t *testing.T) {
 	const partitions = 509
 	rng := rand.New(rand.NewPCG(1, 2))
 	for range testsize.Pick(4, 12) {
@@ -106,7 +106,8 @@ func TestUpdateIsIndependentOfHistory(t *testing.T) {
 	}
 }
 
-// A blob's owner or zone gateway changes only when that member is lost. The test removes all members one at a time.
+// Removing a member must not change a blob's owner or its gateway (its owner within a zone), unless the removed member
+// had that role. The test removes all members one at a time.
 func TestMemberLossKeepsSurvivingOwners(t *testing.T) {
 	rng := rand.New(rand.NewPCG(3, 4))
 	for _, n := range []int{12, 200} {
@@ -127,11 +128,11 @@ func TestMemberLossKeepsSurvivingOwners(t *testing.T) {
 
 				next, nextGateway := v.OwnerWithout(d, lost...), v.ZoneOwner(d, "zone-1", lost...)
 				if (next != owner) != (gone == owner) {
-					t.Fatalf("owner = %q before and %q after losing %s; want a change exactly when the owner is lost",
+					t.Fatalf("blob owner was %q and is %q after removing %s; want a change only if it was removed",
 						owner, next, gone)
 				}
 				if (nextGateway != gateway) != (gone == gateway) {
-					t.Fatalf("gateway = %q before and %q after losing %s; want a change exactly when it is lost",
+					t.Fatalf("zone gateway was %q and is %q after removing %s; want a change only if it was removed",
 						gateway, nextGateway, gone)
 				}
 				if len(lost) < n && !slices.Contains(v.Owners(lost...), next) {
@@ -157,7 +158,7 @@ func TestMemberLossRedistributesBlobsEvenly(t *testing.T) {
 	}
 
 	if len(taken) != 4 {
-		t.Fatalf("blobs taken over per member = %v; want 4 members", taken)
+		t.Fatalf("lost member's blobs per new owner = %v; want them spread over all 4 remaining members", taken)
 	}
 	for _, id := range v.Owners("node-0000") {
 		if share := percent(taken[id], total); share < 20 || share > 30 {
@@ -181,7 +182,7 @@ func TestViewIsSafeForConcurrentUse(t *testing.T) {
 			for i := range 50 {
 				lost := members[(g+i)%len(members)].ID
 				if got := v.OwnerWithout(digest(1), lost); got != want[lost] {
-					t.Errorf("OwnerWithout(%s) = %q; want %q", lost, got, want[lost])
+					t.Errorf("blob owner after removing %s = %q; want %q", lost, got, want[lost])
 				}
 				b.Update(members[:5+(g+i)%5])
 				_ = v.ZoneOwner(digest(i), "zone-1")
@@ -229,7 +230,7 @@ func TestOwnerAmongSelectsOnlyEligibleMembers(t *testing.T) {
 		for _, lost := range []string{"node-0000", "node-0001", "node-0007"} {
 			got := v.OwnerAmong(allowed, key, lost)
 			if got == lost || owner != lost && got != owner {
-				t.Fatalf("OwnerAmong(%s) = %q before and %q after losing %s; want only the lost member's keys to move",
+				t.Fatalf("owner of %s was %q and is %q after removing %s; want only that member's keys to move",
 					key, owner, got, lost)
 			}
 		}
@@ -258,10 +259,10 @@ func TestOwnerFallsBackToMembersWithoutEgress(t *testing.T) {
 		t.Errorf(`Owner() = %q; want "a", the only member with egress`, got)
 	}
 	if got := v.OwnerWithout(d, "a"); got != "b" {
-		t.Errorf("OwnerWithout(a) = %q; want b", got)
+		t.Errorf("blob owner after removing member a = %q; want b", got)
 	}
 	if got := v.OwnerWithout(d, "a", "b"); got != "" {
-		t.Errorf("OwnerWithout(a, b) = %q; want no owner", got)
+		t.Errorf("blob owner after removing both members = %q; want no owner", got)
 	}
 }
 
@@ -354,9 +355,9 @@ func TestPartitionsAreBalanced(t *testing.T) {
 	}
 }
 
-// The ring limits each member's load. Removing a member raises that limit for the remaining members, so a few
-// partitions that had overflowed to another member move back to their preferred owner.
-func TestMemberLossMovesFewOtherPartitions(t *testing.T) {
+// Removing a member moves at most 5% of the partitions between the remaining members. Some move because the per-member
+// load limit rises, which lets them return to their preferred owner.
+func TestMemberLossMovesFewPartitionsAmongSurvivors(t *testing.T) {
 	for _, n := range []int{3, 10, 50, 150} {
 		b := ring.NewBuilder(ring.DefaultPartitions)
 		members := newMembers(n)
@@ -384,7 +385,8 @@ func TestMemberLossMovesFewOtherPartitions(t *testing.T) {
 
 func percent(n, of int) float64 { return 100 * float64(n) / float64(of) }
 
-// In a large farm, only a limited number of members are owners or gateways, so most joins move no partitions (P14).
+// A large ring limits how many members own partitions or act as zone gateways, so adding a member rarely moves any
+// partitions (P14).
 func TestLargeRingLimitsOwnersAndRebalancing(t *testing.T) {
 	b := ring.NewBuilder(ring.DefaultPartitions)
 	members := newMembers(10_100)

@@ -8,8 +8,8 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// Clients such as Podman wait for Retry-After before falling back to the upstream, so their delay is capped at 1s.
-func TestForClientCapsRetryAfter(t *testing.T) {
+// Retry-After is capped at 1s for clients such as Podman, which wait that long before falling back to the upstream.
+func TestRetryAfterIsCappedForPodmanLikeClients(t *testing.T) {
 	for userAgent, want := range map[string]string{
 		"docker/20.10.24 go/go1.19":                       "60",
 		"containerd/1.6.20":                               "60",

@@ -45,7 +45,7 @@ func newDocs(t *testing.T) string {
 	return docs
 }
 
-// pullLabel is the label of a row that appears in the summary.
+// pullLabel is the label of a measurement that appears in the performance page's summary table.
 const pullLabel = "Time for 8 hosts to pull an uncached 60 MB image"
 
 // newResult returns a result dated on the given day in May 2026. Each baseline pull takes eight times as long as the
@@ -98,7 +98,7 @@ func TestPublishKeepsNewestResultPerBenchmark(t *testing.T) {
 	}
 }
 
-func TestPublishRejectsQuickResults(t *testing.T) {
+func TestPublishRejectsResultsFromQuickMode(t *testing.T) {
 	r := newResult("rollout", "v1", 1, 3)
 	r.Quick = true
 	if err := publishResults(t, newDocs(t), r); err == nil || !strings.Contains(err.Error(), "-quick") {

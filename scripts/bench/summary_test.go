@@ -7,19 +7,20 @@ import (
 	"testing"
 )
 
-// A highlight disappears from the page if the label of its row changes.
-func TestSummarizeFindsEveryHighlight(t *testing.T) {
+// The performance page's summary must include every highlighted measurement. Measurements are matched by label, so
+// renaming one would silently drop it from the summary.
+func TestSummaryIncludesAllHighlightedResults(t *testing.T) {
 	results, err := readResults(filepath.Join("../../docs", dataFile))
 	if err != nil {
 		t.Fatal(err)
 	}
 
 	if got, want := len(summarize(results)), len(highlights()); got != want {
-		t.Errorf("summarize(published results) returned %d rows; want %d", got, want)
+		t.Errorf("summary of the published results has %d rows; want %d", got, want)
 	}
 }
 
-func TestDescribeDifference(t *testing.T) {
+func TestDescribeDifferenceComparesTimeWithBaseline(t *testing.T) {
 	tests := []struct {
 		seconds float64
 		want    string

@@ -9,7 +9,7 @@ import (
 	"github.com/pullonce/pullonce/test/netfarm"
 )
 
-func TestSectionsListEveryFigureOnce(t *testing.T) {
+func TestPageSectionsListEachBenchmarkOnce(t *testing.T) {
 	var got, want []string
 	for _, s := range sections() {
 		got = append(got, s.figures...)
@@ -21,11 +21,11 @@ func TestSectionsListEveryFigureOnce(t *testing.T) {
 	slices.Sort(got)
 	slices.Sort(want)
 	if !slices.Equal(got, want) {
-		t.Errorf("figures in sections() = %q; want %q", got, want)
+		t.Errorf("benchmarks listed in the page's sections = %q; want %q", got, want)
 	}
 }
 
-func TestDistantGridShowsEveryCase(t *testing.T) {
+func TestDistantRegistryTableShowsAllResults(t *testing.T) {
 	sizes := distantLayers()[0]
 	cases := []distantCase{
 		{engine: docker29, sizes: sizes, newFarm: true},
@@ -52,12 +52,12 @@ func TestDistantGridShowsEveryCase(t *testing.T) {
 | containerd 2 | 3-layer, 4 MB private image | 5.3 s | **6.3 s** | **1.3 s** |
 `
 	if got != want {
-		t.Errorf("distantGrid() =\n%s\nwant\n%s", got, want)
+		t.Errorf("table of pull times from a distant registry =\n%s\nwant\n%s", got, want)
 	}
 }
 
-func TestDistantGridRejectsUnknownLabel(t *testing.T) {
+func TestDistantRegistryTableRejectsUnknownLabel(t *testing.T) {
 	if _, err := distantGrid([]*row{{What: "Time for a push"}}); err == nil {
-		t.Error("distantGrid() accepted an unknown label; want an error")
+		t.Error("rendering a table row with an unknown label succeeded; want an error")
 	}
 }

@@ -35,7 +35,7 @@ func TestRunRejectsInvalidArguments(t *testing.T) {
 		var stderr bytes.Buffer
 		code := run(t.Context(), args, io.Discard, &stderr)
 		if code != exitUsage || strings.Count(stderr.String(), "\n") != 1 {
-			t.Errorf("run(%q) = %d, %q; want %d and a one-line error message", args, code, &stderr, exitUsage)
+			t.Errorf("run(%q) = %d, stderr %q; want %d and a one-line error message", args, code, &stderr, exitUsage)
 		}
 	}
 }
@@ -44,7 +44,7 @@ func TestHelpListsFlags(t *testing.T) {
 	var stderr bytes.Buffer
 	code := run(t.Context(), []string{"-h"}, io.Discard, &stderr)
 	if code != exitOK || !strings.Contains(stderr.String(), "-rate") {
-		t.Errorf("run(-h) = %d, %q; want %d and a list of flags", code, &stderr, exitOK)
+		t.Errorf("run(-h) = %d, stderr %q; want %d and a list of flags", code, &stderr, exitOK)
 	}
 }
 
@@ -143,7 +143,7 @@ func TestParseOptionsNormalizesImageNames(t *testing.T) {
 }
 
 // The report tolerates a small amount of duplicate upstream traffic only if the nodes recorded a reason for it.
-func TestReportLimitsDuplicateDownloads(t *testing.T) {
+func TestReportRejectsExcessDuplicateDownloads(t *testing.T) {
 	trial := map[string]int64{"trials beside a slow owner": 1}
 	for _, c := range []struct {
 		bytes      int64
@@ -158,13 +158,13 @@ func TestReportLimitsDuplicateDownloads(t *testing.T) {
 			Again:         &againReport{},
 		}
 		if err := r.check(); (err == nil) != c.ok {
-			t.Errorf("check() with %d upstream bytes and exceptions %v = %v; want success = %v",
+			t.Errorf("validating a report with %d upstream bytes and duplicate reasons %v = %v; want success = %v",
 				c.bytes, c.exceptions, err, c.ok)
 		}
 	}
 }
 
-func TestReportExplainsDuplicatesAndCPULimit(t *testing.T) {
+func TestReportExplainsExtraDownloadsAndHighCPU(t *testing.T) {
 	r := report{
 		Hosts:         make([]hostReport, 2),
 		UniqueBytes:   1000,

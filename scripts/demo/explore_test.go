@@ -20,7 +20,7 @@ import (
 )
 
 // The example commands that `make farm` prints must work when pasted into a shell.
-func TestSystemExplorePrintsWorkingCommands(t *testing.T) {
+func TestSystemExploreModePrintsWorkingCommands(t *testing.T) {
 	needs.Program(t, "curl")
 	systemtest.Program(t, "./cmd/p2pctl")
 	args := smallFarmArgs(t, "-explore")
@@ -57,7 +57,7 @@ func TestSystemExplorePrintsWorkingCommands(t *testing.T) {
 		{find(`  (kill .*)`), ""},
 	} {
 		if out, err := shell(step.commands); err != nil || !strings.Contains(out, step.want) {
-			t.Fatalf("%s = %v; want success and output containing %q:\n%s", step.commands, err, step.want, out)
+			t.Fatalf("command %s returned %v; want success and output with %q:\n%s", step.commands, err, step.want, out)
 		}
 	}
 
@@ -77,8 +77,9 @@ func TestSystemExplorePrintsWorkingCommands(t *testing.T) {
 	}
 }
 
-// In `make farm | tee log`, Ctrl-C stops tee first, so the demo must clean up even though its stdout is closed.
-func TestSystemExploreCleansUpWithClosedStdout(t *testing.T) {
+// The demo must clean up even if its stdout is closed. This happens in `make farm | tee log`, where Ctrl-C stops tee
+// first.
+func TestSystemExploreModeCleansUpWithClosedStdout(t *testing.T) {
 	program := systemtest.Program(t, "./scripts/demo")
 	cmd := exec.CommandContext(systemtest.Context(t, 5*time.Minute), program, smallFarmArgs(t, "-explore")...)
 	stdout, err := cmd.StdoutPipe()
@@ -113,7 +114,8 @@ func startFarm(t *testing.T, ctx context.Context, args []string) string {
 		interrupt()
 		_ = read.Close()
 		if code := <-exit; code != exitOK {
-			t.Errorf("run(%q) = %d, %q; want %d", args, code, &stderr, exitOK)
+			t.Errorf("demo with arguments %q exited with code %d and stderr %q; want code %d",
+				args, code, &stderr, exitOK)
 		}
 		checkTempDirEmpty(t)
 	})

@@ -6,7 +6,7 @@ import (
 	"testing"
 )
 
-func TestDistributeFillsLayersToSize(t *testing.T) {
+func TestDistributeFilesFillsLayersToTargetSize(t *testing.T) {
 	dir := t.TempDir()
 	var files []sourceFile
 	for name, size := range map[string]int64{"a": 70, "b": 60, "c": 30, "d": 500} {

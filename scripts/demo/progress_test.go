@@ -25,7 +25,7 @@ func TestProgressBarsFitTerminalWidth(t *testing.T) {
 		w.bars()
 		lines := strings.Split(strings.TrimSuffix(out.String(), "\n"), "\n")
 		if len(lines) != 6 {
-			t.Fatalf("two bars() calls at width %d printed %d lines; want 6", width, len(lines))
+			t.Fatalf("drawing the progress bars twice at width %d printed %d lines; want 6", width, len(lines))
 		}
 		if !strings.HasPrefix(lines[3], "\x1b[3A") {
 			t.Errorf("second frame starts with %q; want an escape sequence that moves the cursor up 3 lines", lines[3])

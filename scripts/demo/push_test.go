@@ -39,6 +39,6 @@ Copies          6 copies of 2 blobs, 60 B; 1 blobs have fewer than 3 copies
 
 `
 	if out.String() != want {
-		t.Errorf("print() wrote\n%s\nwant\n%s", &out, want)
+		t.Errorf("printed push report =\n%s\nwant\n%s", &out, want)
 	}
 }

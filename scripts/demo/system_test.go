@@ -77,24 +77,24 @@ func checkReport(t *testing.T, r report) {
 		t.Errorf("report = %+v; want a successful run against the mock registry with 3 hosts and 4 blobs", r)
 	}
 	if r.UniqueBytes < image-1<<20 || r.UniqueBytes > image+1<<20 {
-		t.Errorf("unique_bytes = %d; want about %d", r.UniqueBytes, image)
+		t.Errorf("reported image size = %d bytes; want about %d", r.UniqueBytes, image)
 	}
 	if r.UpstreamBytes < r.UniqueBytes || r.UpstreamRatio >= 1.005 {
-		t.Errorf("upstream_bytes = %d, unique_bytes = %d, ratio = %v; want a ratio in [1, 1.005)",
+		t.Errorf("upstream sent %d bytes for a %d-byte image (ratio %v); want a ratio in [1, 1.005)",
 			r.UpstreamBytes, r.UniqueBytes, r.UpstreamRatio)
 	}
 	// A pull cannot be faster than the upstream link allows.
 	if r.BoundRatio == nil || *r.BoundRatio < 0.9 {
-		t.Errorf("bound_ratio = %v; want at least 0.9", r.BoundRatio)
+		t.Errorf("ratio of the pull time to its theoretical minimum = %v; want at least 0.9", r.BoundRatio)
 	}
 
 	var fromUpstream int64
 	for _, h := range r.Hosts {
 		if h.Bytes != r.UniqueBytes || h.Seconds <= 0 || h.Seconds > r.Seconds {
-			t.Errorf("host = %+v; want %d bytes in at most %v s", h, r.UniqueBytes, r.Seconds)
+			t.Errorf("host report = %+v; want %d bytes pulled in at most %v s", h, r.UniqueBytes, r.Seconds)
 		}
 		if total := h.From.Upstream + h.From.Peers + h.From.Disk; total < r.UniqueBytes-1<<20 {
-			t.Errorf("host = %+v; want about %d bytes from all sources combined", h, r.UniqueBytes)
+			t.Errorf("host report = %+v; want about %d bytes from all sources combined", h, r.UniqueBytes)
 		}
 		fromUpstream += h.UpstreamBytes
 	}
@@ -153,7 +153,7 @@ func interruptAt(t *testing.T, marker string, args []string) {
 	}()
 
 	var stderr bytes.Buffer
-	code := run(ctx, args, write, &stderr) // reports a different error if a node does not stop gracefully
+	code := run(ctx, args, write, &stderr) // the stderr check below fails unless all nodes stop gracefully
 	_ = write.Close()
 	<-done
 
@@ -161,7 +161,8 @@ func interruptAt(t *testing.T, marker string, args []string) {
 		t.Errorf("stdout does not report that the nodes are stopping:\n%s", &stdout)
 	}
 	if code != exitFailed || !strings.Contains(stderr.String(), "interrupted before completion") {
-		t.Errorf("interrupted run() = %d, %q; want %d and a message about the interruption", code, &stderr, exitFailed)
+		t.Errorf("interrupted demo exited with code %d and stderr %q; want code %d and an interruption message",
+			code, &stderr, exitFailed)
 	}
 	checkTempDirEmpty(t)
 }
@@ -177,7 +178,8 @@ func TestSystemNodeStartupErrorIncludesLog(t *testing.T) {
 	code := run(t.Context(), args, &stdout, &stderr)
 	text := stderr.String()
 	if code != exitFailed || !strings.Contains(text, "exit status 7") || !strings.Contains(text, "out of luck") {
-		t.Errorf("run() = %d, %q; want %d and an error with the node's exit status and log", code, text, exitFailed)
+		t.Errorf("demo exited with code %d and stderr %q; want code %d and the failed node's exit status and log",
+			code, text, exitFailed)
 	}
 	checkTempDirEmpty(t)
 }
@@ -205,13 +207,13 @@ func checkPush(t *testing.T, r report) {
 	}
 	for _, h := range r.Hosts {
 		if h.Bytes != r.UniqueBytes || h.From.Upstream != 0 || h.UpstreamBytes != 0 {
-			t.Errorf("host = %+v; want %d bytes and none from an upstream", h, r.UniqueBytes)
+			t.Errorf("host report = %+v; want %d bytes pulled, none of them from an upstream", h, r.UniqueBytes)
 		}
 	}
 
 	p := r.Push
 	if p == nil || p.Lost == nil || p.Lost.By == nil || p.Moved == nil {
-		t.Fatalf("push report = %+v; want Lost, Lost.By and Moved to be set", p)
+		t.Fatalf("push report = %+v; want results for the host failure, the new host's pull and the tag update", p)
 	}
 	have, _ := p.sum()
 	if p.Host != r.Hosts[0].Host ||
@@ -220,15 +222,15 @@ func checkPush(t *testing.T, r report) {
 	}
 
 	if p.Catalog.Voters < 3 || p.Lost.Host != p.Host || p.Lost.Catalog.Leader == p.Host {
-		t.Errorf("Push.Lost = %+v, Push.Catalog = %+v; want lost host %s, a different leader and at least 3 voters",
+		t.Errorf("host failure report = %+v, initial catalog = %+v; want %s lost, another leader and 3 or more voters",
 			p.Lost, p.Catalog, p.Host)
 	}
 	// The farm may have sent replicas to the new host's disk before the pull.
 	if by := p.Lost.By; by.Bytes != r.UniqueBytes || by.From.Upstream != 0 || by.From.Peers+by.From.Disk == 0 {
-		t.Errorf("new host = %+v; want %d bytes from peers or local replicas", by, r.UniqueBytes)
+		t.Errorf("report for the new host = %+v; want %d bytes from peers or local replicas", by, r.UniqueBytes)
 	}
 	if p.Moved.Hosts != 4 || p.Moved.Digest == "" {
-		t.Errorf("Push.Moved = %+v; want 4 hosts to report the new digest", p.Moved)
+		t.Errorf("tag update report = %+v; want 4 hosts to return the new digest", p.Moved)
 	}
 }
 
@@ -244,7 +246,8 @@ func TestSystemDemoFailsOnRejectedPush(t *testing.T) {
 	var stdout, stderr bytes.Buffer
 	code := run(t.Context(), append(args, "-p2pd", script), &stdout, &stderr)
 	if text := stderr.String(); code != exitFailed || !strings.Contains(text, "push to host 127.0.0.1") {
-		t.Errorf("run() = %d, %q; want %d and an error about the rejected push", code, text, exitFailed)
+		t.Errorf("demo exited with code %d and stderr %q; want code %d and an error about the rejected push",
+			code, text, exitFailed)
 	}
 	checkTempDirEmpty(t)
 }
@@ -257,7 +260,8 @@ func TestSystemFastStartListsMissingPrerequisites(t *testing.T) {
 	code := run(t.Context(), args, io.Discard, &stderr)
 	want := "\n  - no Docker with the containerd image store"
 	if code != exitFailed || !strings.Contains(stderr.String(), want) {
-		t.Errorf("run(-fast) with no programs in PATH = %d, %q; want %d and %q", code, &stderr, exitFailed, want)
+		t.Errorf("demo -fast with no programs in PATH exited with code %d and stderr %q; want code %d and %q",
+			code, &stderr, exitFailed, want)
 	}
 	checkTempDirEmpty(t)
 }

@@ -31,7 +31,7 @@ func TestReadLicensesRequiresTopLevelLicense(t *testing.T) {
 		"a grant":         true,
 	} {
 		if err != nil || strings.Contains(string(text), part) != want {
-			t.Errorf("readLicenses() = %q, %v; want Contains(%q) = %v", text, err, part, want)
+			t.Errorf("readLicenses() = %q, %v; want text that includes %q: %v", text, err, part, want)
 		}
 	}
 }

@@ -63,7 +63,7 @@ func TestChartVersionMustMatchReleaseTag(t *testing.T) {
 		"abcdef0":           true,
 	} {
 		if err := c.check(version); (err == nil) != want {
-			t.Errorf("check(%q) = %v; want success: %v", version, err, want)
+			t.Errorf("checking chart version 1.2.0 against release %q = %v; want success: %v", version, err, want)
 		}
 	}
 }
@@ -147,7 +147,7 @@ func shell(t *testing.T, dir, script string) string {
 	cmd.Dir = dir
 	out, err := cmd.CombinedOutput()
 	if err != nil {
-		t.Errorf("%s: %v\n%s", script, err, out)
+		t.Errorf("running %s: %v\n%s", script, err, out)
 	}
 	return string(out)
 }

@@ -53,7 +53,7 @@ func TestCodeFollowsArchitectureRules(t *testing.T) {
 	}
 }
 
-func TestRulesDetectViolations(t *testing.T) {
+func TestArchitectureRulesDetectViolations(t *testing.T) {
 	for _, c := range []struct {
 		name, file, text string
 		check            func([]*file) []string

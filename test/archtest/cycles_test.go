@@ -16,8 +16,8 @@ func componentOf(dir string) string {
 	return parts[0]
 }
 
-// directoryCycles returns the cycles that non-test imports form among components. The compiler only rejects cycles
-// among packages.
+// directoryCycles returns the import cycles among top-level directories and the children of internal, ignoring tests.
+// The compiler rejects only cycles among individual packages.
 func directoryCycles(files []*file) []string {
 	imports := map[string][]string{}
 	for _, f := range files {
@@ -61,6 +61,6 @@ func TestDirectoryCyclesAreDetected(t *testing.T) {
 	}
 	want := []string{"internal/a -> internal/b -> ring -> internal/a"}
 	if got := directoryCycles(files); !slices.Equal(got, want) {
-		t.Errorf("directoryCycles = %q; want %q", got, want)
+		t.Errorf("import cycles among directories = %q; want %q", got, want)
 	}
 }

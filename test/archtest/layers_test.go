@@ -51,8 +51,8 @@ var cachePackages = []string{
 	"proto/drain", "proto/gossip", "proto/peers", "proto/tracker", "proto/transfer", "proto/trust",
 }
 
-// isCache reports whether the package in dir is part of the cache. The permissions in auth/access belong to the private
-// registry, although they are in one of the cache's directories.
+// isCache reports whether dir contains a core cache package. It excludes internal/auth/access, which implements
+// permissions for the private registry.
 func isCache(dir string) bool {
 	return within(dir, cachePackages) && !within(dir, []string{"internal/auth/access"})
 }
@@ -97,7 +97,7 @@ func within(dir string, list []string) bool {
 	return slices.ContainsFunc(list, func(top string) bool { return dir == top || strings.HasPrefix(dir, top+"/") })
 }
 
-// checkLayering returns the imports that the package diagram forbids.
+// checkLayering reports the imports that violate the layering rules in this file.
 func checkLayering(files []*file) []string {
 	var found []string
 	for _, f := range files {

@@ -102,6 +102,6 @@ func TestBrokenLinksAreDetected(t *testing.T) {
 		"docs/c.md: page is not linked from any document",
 	}
 	if !slices.Equal(got, want) {
-		t.Errorf("linkProblems = %q; want %q", got, want)
+		t.Errorf("reported link problems = %q; want %q", got, want)
 	}
 }

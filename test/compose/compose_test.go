@@ -55,7 +55,7 @@ func TestComposeFarmDownloadsImageOnce(t *testing.T) {
 		t.Fatalf("first docker compose up did not pass the check; checker output:\n%serror: %v", checkerLines(out), err)
 	}
 
-	// The second "docker compose up" reuses the containers and leaves the farm running after the checker exits.
+	// Check that the existing containers can be started again. With --detach, the farm outlives the checker.
 	_, err = compose("up", "--detach")
 	check(t, err)
 	if code, err := docker.CLI(ctx, "wait", "pullonce-checker-1"); code != "0" {

@@ -139,15 +139,15 @@ func (c controller) mustFail(t *testing.T, message, script string) {
 	systemtest.Notef(t, "%s\n%s", script, out)
 
 	if err == nil || !strings.Contains(out, message) {
-		t.Fatalf("%s = %v; want a failure with %q:\n%s", script, err, message, failedTasks(out))
+		t.Fatalf("script %s returned %v; want it to fail and print %q:\n%s", script, err, message, failedTasks(out))
 	}
 	if anyToken.MatchString(out) {
 		t.Errorf("%s leaked token %s in its output", script, anyToken.FindString(out))
 	}
 }
 
-// nextPlay returns the playbook command from the page's next code block. It strips "make package", because the test
-// builds the package itself.
+// nextPlay returns the ansible-playbook command from the next code block of a documentation page. It strips
+// "make package", because the test builds the package itself.
 func nextPlay(page *docpage.Page, playbook string) string {
 	return strings.TrimSpace(strings.TrimPrefix(page.Next(playbook), "make package"))
 }
@@ -179,7 +179,8 @@ func checkRollingRestart(t *testing.T, hosts []*host) {
 		times := strings.Fields(h.run("for p in ActiveExit ActiveEnter; do systemctl show p2pd --timestamp=us+utc -P " +
 			"${p}Timestamp | cut -d' ' -f2,3 | tr ' ' T; done"))
 		if len(times) != 2 || times[0] < previous {
-			t.Fatalf("p2pd stop and start times on %s = %q; want both after %q", h.Name(), times, previous)
+			t.Fatalf("p2pd stop and start times on %s = %q; want both after the previous host's start at %q",
+				h.Name(), times, previous)
 		}
 		previous = times[1]
 	}
@@ -202,7 +203,7 @@ func TestAnsibleRolePassesLint(t *testing.T) {
 
 // This test runs the commands in docs/ansible.md. Its steps follow one farm from installation to removal, so they
 // depend on each other. The steps after the installation run only in make test-long.
-func TestAnsibleFarmLifecycle(t *testing.T) {
+func TestAnsibleManagesFarmFromInstallToRemoval(t *testing.T) {
 	tools := requireAnsible(t)
 	t.Parallel()
 
@@ -295,7 +296,7 @@ func TestAnsibleFarmLifecycle(t *testing.T) {
 			a.until("", "docker tag app:1 "+hostedImage+" && docker push "+hostedImage)
 		}},
 		{"rolling upgrade", func(t *testing.T) {
-			// The new release would reject this unknown key, so the role must replace the configuration file.
+			// Add an unknown key that p2pd would reject, to check that the upgrade replaces the configuration file.
 			b.run("echo 'colour: red' >>/etc/p2pd/p2pd.yaml")
 			b.mustServe(func() { control.run(t, "cp "+packages+"/pullonce_2_*.deb bin; "+upgrade) })
 			for _, h := range hosts {
@@ -377,7 +378,7 @@ func TestAnsibleFarmLifecycle(t *testing.T) {
 
 			out := control.run(t, upgrade+" --limit "+c.Addr().String())
 			if !strings.Contains(out, readToken) || !strings.Contains(out, " changed=0 ") {
-				t.Errorf("upgrade output:\n%s\nwant the forged template unexpanded, and changed=0", out)
+				t.Errorf("upgrade output:\n%s\nwant changed=0 and no expansion of the injected template", out)
 			}
 		}},
 		{"token rotation preserves hosted images", func(t *testing.T) {

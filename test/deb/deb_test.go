@@ -272,7 +272,7 @@ func TestPackageLifecycle(t *testing.T) {
 		}},
 		{"p2pengine connects to node once enabled", func(*testing.T) {
 			second.run("! systemctl is-active p2pengine && systemctl enable --now p2pengine")
-			// p2pengine searches for an engine socket only after the node has responded.
+			// This log message proves that p2pengine reached the node, because it looks for an engine only afterwards.
 			second.until("no container engine socket found", "journalctl -u p2pengine")
 		}},
 		{"registry stays available during restart", func(*testing.T) {

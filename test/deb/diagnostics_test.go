@@ -133,7 +133,7 @@ func TestSetupRequiresLocalUpstreamAccess(t *testing.T) {
 	agent.mustExit(1, "p2pctl setup docker", "HTTPS_PROXY")
 }
 
-func TestProxyHandlesConfigChanges(t *testing.T) {
+func TestProxyHandlesDockerConfigChanges(t *testing.T) {
 	systemtest.OnlyLong(t, coveredInCI)
 	t.Parallel()
 	f := newProxyFarm(t, docker29)
@@ -196,7 +196,7 @@ func TestProxyHandlesConfigChanges(t *testing.T) {
 	})
 }
 
-func TestJoinExitCodes(t *testing.T) {
+func TestJoinExitCodeReflectsOutcome(t *testing.T) {
 	systemtest.OnlyLong(t, "TestPackageLifecycle also covers package installation")
 	t.Parallel()
 	f := newProxyFarm(t, docker26, docker26)

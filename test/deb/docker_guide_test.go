@@ -80,7 +80,7 @@ func addLargeImage(t *testing.T, registry *hub.Hub, repo, tag string, seed uint6
 
 // This test runs the code blocks of docs/docker.md in order, on one server and one agent. It then tests fast start on
 // the server.
-func TestDockerGuide(t *testing.T) {
+func TestDockerGuideCommandsSucceed(t *testing.T) {
 	systemtest.OnlyLong(t, "TestPackageLifecycle also covers package installation")
 	t.Parallel()
 	page := docpage.Read(t, filepath.Join(root, "docs/docker.md"))

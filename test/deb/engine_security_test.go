@@ -19,7 +19,7 @@ const (
 	hubHostsFile  = "/etc/docker/certs.d/docker.io/hosts.toml"
 	dockerRestart = "systemctl reset-failed docker; systemctl restart docker"
 
-	// mockRealm is needed because the mock token service does not use the default port.
+	// mockRealm configures a node with the URL of the mock Docker Hub's token service, which uses a non-default port.
 	mockRealm = `upstreams: {docker.io: {auth_realm: "https://auth.docker.io:444/token", ` +
 		`auth_service: registry.docker.io}}`
 )
@@ -49,15 +49,15 @@ type engineCase struct {
 	name    string
 	engine  string
 	install string
-	// farm lists the registries that use the farm after a plain setup.
+	// farm lists the registries whose pulls go through the farm after p2pctl setup without --proxy.
 	farm []string
-	// needsRestart indicates that builds use a new mirror only after a restart.
+	// needsRestart indicates that Docker must be restarted before image builds use a newly configured mirror.
 	needsRestart bool
 	inCI         bool
 }
 
-// An engine must reject the same servers and pull the same images before setup, after setup, while the node is stopped,
-// and after undo (P16).
+// Running p2pctl setup must not weaken a container engine's TLS verification or change the images that it pulls (P16).
+// The test checks this before setup, after setup, while the node is stopped, and after setup is undone.
 func TestSetupPreservesEngineSecurity(t *testing.T) {
 	t.Parallel()
 	onlyHub := []string{"docker.io"}
@@ -102,8 +102,8 @@ func TestSetupPreservesEngineSecurity(t *testing.T) {
 	}
 }
 
-// The files that setup writes for Docker 26 must protect Docker 29 without another setup. They must also allow pushes,
-// and pulls of attested images during an outage (P15, P16).
+// After an upgrade from Docker 26 to 29, Docker must still verify registry certificates without a second p2pctl setup.
+// It must also be able to push images, and to pull cached images with attestations during a registry outage (P15, P16).
 func TestSetupSurvivesDockerUpgrade(t *testing.T) {
 	systemtest.OnlyLong(t, "TestSetupPreservesEngineSecurity checks the same files with Docker 29")
 	t.Parallel()
@@ -111,7 +111,7 @@ func TestSetupSurvivesDockerUpgrade(t *testing.T) {
 	h := e.host
 	registry := e.registries["docker.io"]
 
-	// Setup must ignore the Docker client's choice of daemon.
+	// Setup must configure the local Docker daemon even if DOCKER_HOST points elsewhere.
 	h.run("DOCKER_HOST=unix:///missing DOCKER_TLS_VERIFY=1 p2pctl setup docker")
 	h.run("systemctl stop docker && ln -sf /docker-29/* /usr/bin && systemctl start docker")
 	h.mustPrint("docker info", "Server Version: 29", "io.containerd.snapshotter.v1")
@@ -135,9 +135,9 @@ func TestSetupSurvivesDockerUpgrade(t *testing.T) {
 	h.mustExit(3, `p2pctl doctor --image ""`, "does not verify Docker Hub's certificate")
 }
 
-// Docker Hub's hosts.toml overrides registry-mirrors. A host that can reach only its company's self-signed mirror must
-// still pull from it while the node is stopped (P16).
-func TestSetupKeepsFallbackMirror(t *testing.T) {
+// While the node is stopped, Docker must fall back to the self-signed corporate mirror in registry-mirrors, even though
+// p2pctl setup writes a hosts.toml file that overrides that setting (P16).
+func TestSetupKeepsExistingMirrorAsFallback(t *testing.T) {
 	systemtest.OnlyLong(t, "TestHubFilePreservesSettings also covers Docker Hub's hosts.toml")
 	t.Parallel()
 	e := newAttackedEngine(t, "docker", withStore(docker29, true))
@@ -154,7 +154,8 @@ func TestSetupKeepsFallbackMirror(t *testing.T) {
 	h.mustPrint("docker pull team/attested:1", index.Digest.String())
 }
 
-// addAttested adds team/attested:1 to a registry. Docker 29 requests referrers when it pulls such an image.
+// addAttested adds team/attested:1, an image with an attestation, to a registry. Docker 29 calls the referrers API when
+// it pulls such an image.
 func (f *proxyFarm) addAttested(t *testing.T, registry string) *images.Image {
 	t.Helper()
 	platform := f.buildImage(t, 4096)
@@ -167,8 +168,8 @@ func (f *proxyFarm) addAttested(t *testing.T, registry string) *images.Image {
 	return index
 }
 
-// An attackedEngine is an engine on a host with a node. An impostor can intercept its connections to Docker Hub and
-// ghcr.io. The engine has credentials for both registries.
+// An attackedEngine is a container engine whose connections to Docker Hub and ghcr.io can be intercepted by a simulated
+// attacker. The engine has credentials for both registries, and its host runs a node.
 type attackedEngine struct {
 	*proxyFarm
 	name     string
@@ -195,7 +196,8 @@ func newAttackedEngine(t *testing.T, name, install string) *attackedEngine {
 	return e
 }
 
-// checkState runs a script, and then checks the engine. Pulls from the mirrored registries must use the farm.
+// checkState runs a script, and then checks in a subtest that the engine pulls the correct images and rejects untrusted
+// servers. Pulls from the registries in mirrored must go through the farm.
 func (e *attackedEngine) checkState(parent *testing.T, name, script string, mirrored []string) {
 	parent.Helper()
 	e.host.run(script)
@@ -209,7 +211,8 @@ func (e *attackedEngine) checkState(parent *testing.T, name, script string, mirr
 	})
 }
 
-// checkImages pulls different images with the same repository name and tag from both registries.
+// checkImages checks that the engine gets the correct image from each registry when the registries have different
+// images under the same repository name and tag.
 func (e *attackedEngine) checkImages(t *testing.T, mirrored []string) {
 	repo := fmt.Sprint("team/same", e.seed)
 	uploads := map[string]upload{}
@@ -238,8 +241,8 @@ func (e *attackedEngine) checkImages(t *testing.T, mirrored []string) {
 	}
 }
 
-// checkUsedFarm requests a pulled layer from the node. If the engine bypassed the node, the registry sends the layer a
-// second time.
+// checkUsedFarm checks that the engine pulled u through the node. It requests u's layer from the node, which must serve
+// it without a second download from the registry.
 func (e *attackedEngine) checkUsedFarm(t *testing.T, registry string, u upload) {
 	t.Helper()
 	u.checkDownloads(t, 1)
@@ -249,8 +252,8 @@ func (e *attackedEngine) checkUsedFarm(t *testing.T, registry string, u upload) 
 	u.checkDownloads(t, 1)
 }
 
-// checkProxyIntercepts checks that a private image is cached. Docker sends no credentials to a mirror, so this is
-// possible only through the proxy.
+// checkProxyIntercepts checks that Docker pulls through the proxy, by pulling a private image and finding it in the
+// node's cache. A mirror alone could not cache the image, because Docker sends no credentials to mirrors.
 func (e *attackedEngine) checkProxyIntercepts(t *testing.T) {
 	u := e.addPrivate(t, "docker.io")
 	e.host.run("docker pull " + u.name)
@@ -259,7 +262,8 @@ func (e *attackedEngine) checkProxyIntercepts(t *testing.T) {
 	e.host.until(u.Layers[0].Digest.Hex(), "find /var/lib/p2pd/ -type f")
 }
 
-// checkRejectsImpostor pulls and builds uncached images during each kind of attack.
+// checkRejectsImpostor checks that pulls and builds fail without sending any request when an attacker impersonates the
+// registry or its token service.
 func (e *attackedEngine) checkRejectsImpostor(t *testing.T) {
 	for _, a := range []attack{
 		{name: "untrusted token service", ports: []int{tokenPort}},
@@ -269,7 +273,7 @@ func (e *attackedEngine) checkRejectsImpostor(t *testing.T) {
 		checkRejected := func(operation string, err error) {
 			intercepted, requests := e.impostor.switchTo(a)
 			if err == nil || intercepted == 0 || len(requests) > 0 {
-				t.Errorf("%s: %s = %v, and sent the impostor %q over %d connections; "+
+				t.Errorf("attack with %s: %s returned %v and sent the attacker requests %q over %d connections; "+
 					"want an error, at least one connection and no requests",
 					a.name, operation, err, requests, intercepted)
 			}

@@ -32,7 +32,7 @@ printf '#!/bin/sh\nexec /usr/bin/podman "$@"\n' >/usr/bin/docker
 printf '#!/bin/sh\necho {}\n' >/usr/bin/podman
 chmod +x /usr/bin/docker /usr/bin/podman`
 
-func TestSetupWithNonstandardDocker(t *testing.T) {
+func TestSetupHandlesNonstandardDockerInstalls(t *testing.T) {
 	systemtest.OnlyLong(t, "TestProxyLifecycle also covers Docker setup")
 	t.Parallel()
 	f := newProxyFarm(t, docker26)

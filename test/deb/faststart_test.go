@@ -111,7 +111,7 @@ find /var/lib/p2pengine /var/lib/containerd/*.content/blobs -type f`
 	h.until("", "! "+sharesMounts)
 }
 
-// addProbe adds an image that contains only the probe program, which waits for a signal. It returns the program's path.
+// addProbe adds an image whose only file is a test program that waits for a signal. It returns the program's path.
 func (h *host) addProbe(registry *hub.Hub, repo string) string {
 	probe := systemtest.Program(h.t, "./test/faststart/testdata/probe")
 	spec := images.Spec{
@@ -126,12 +126,13 @@ func (h *host) addProbe(registry *hub.Hub, repo string) string {
 	return probe
 }
 
-// rebootWithContainer starts a container named "always" on a mounted layer and checks that it restarts after a reboot.
+// rebootWithContainer checks that a container that uses fast start restarts with its files intact after a reboot. It
+// leaves the container running under the name "always".
 func (h *host) rebootWithContainer(dockerHub *hub.Hub) {
 	h.run(useRunc)
 	probe := h.addProbe(dockerHub, "library/probe")
 
-	// The first pull makes the server unpack the layer.
+	// Repeat the pull until the layer is mounted as EROFS. The first pull makes the server start converting it.
 	h.until("erofs", "docker rmi --force probe; docker pull probe && "+
 		"findmnt --target /var/lib/p2pengine/snapshots/*/fs"+probe)
 	h.run("docker run --detach --name always --restart always --network host --volume kept:/volume probe")
@@ -149,7 +150,7 @@ func (h *host) fastStartOnSmallDisk() {
 	h.run("mount -t tmpfs -o size=3m tmpfs /var/lib/p2pengine")
 	h.mustPrint(setup+" --original-layers=skip", "Warning: without the original layers")
 
-	// The earlier undo removed the image and the container, so both can be created again under the same names.
+	// Reusing these names checks that the earlier "setup --undo" removed the image and the container.
 	h.run("docker pull app && docker create --name new app true")
 	h.until("/var/lib/p2pengine has",
 		"p2pctl warm hello-world --engine --hosts role=server --wait 100% --timeout 2s 2>&1 || true")

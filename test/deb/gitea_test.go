@@ -33,7 +33,7 @@ type giteaEngine struct {
 
 // The farm downloads each image from a real registry only once, and serves private images only to authorized clients
 // (P1, P6).
-func TestPullsFromGitea(t *testing.T) {
+func TestPullsFromGiteaAreCachedAndAuthorized(t *testing.T) {
 	systemtest.OnlyLong(t, "TestProxyLifecycle covers pulls from a mock registry")
 	t.Parallel()
 	f := newGiteaFarm(t)

@@ -39,8 +39,8 @@ func (h *host) hardLinksUnderSystemd() {
 	h.mustPrint("stat -c '%U %h' "+blob, "root 2")
 	h.until(blob, pullUntilHardLinked)
 
-	// The node detects the corruption after a restart. It must replace the file, because it cannot modify a root-owned
-	// file in place.
+	// Corrupt the blob and restart the node. The node must detect the corruption and replace the file, because it
+	// cannot modify a root-owned file in place.
 	h.run("docker rmi linked && echo rot | dd conv=notrunc of=" + blob + " && systemctl restart p2pd")
 	h.until("stored blob is corrupt", "journalctl -u p2pd")
 	h.until(blob, pullUntilHardLinked)

@@ -23,7 +23,7 @@ const (
 	tokenPort    = 444
 )
 
-// An attack specifies which connections an impostor takes over.
+// An attack specifies the ports on which a simulated attacker intercepts connections, and how it responds.
 type attack struct {
 	name      string
 	ports     []int
@@ -139,7 +139,7 @@ func (im *impostor) serve(conn net.Conn) {
 	_, _ = io.WriteString(conn, "HTTP/1.0 400 Bad Request\r\n\r\n")
 }
 
-// An interceptedListener accepts the connections that its impostor does not take over.
+// An interceptedListener is a listener that returns only the connections that the attacker does not intercept.
 type interceptedListener struct {
 	net.Listener
 	impostor *impostor

@@ -8,8 +8,8 @@ import (
 	"time"
 )
 
-// During shutdown, systemd sends SIGSTOP and SIGCONT to all processes, including any script that is waiting for the
-// reboot. Machine.Run must still return when that script exits.
+// Machine.Run must return when its script exits, even if the script was paused and resumed. This happens during a
+// reboot, when systemd sends SIGSTOP and SIGCONT to all processes.
 func TestMachineRunSurvivesSIGSTOP(t *testing.T) {
 	t.Parallel()
 	h := newHosts(t, "machine")[0]

@@ -30,7 +30,7 @@ func (h *host) whileBound(address string, do func()) {
 	do()
 }
 
-func TestPackagePortConflicts(t *testing.T) {
+func TestPackageHandlesPortConflicts(t *testing.T) {
 	t.Parallel()
 	hosts := newHosts(t, "used")
 	h := hosts[0]
@@ -62,7 +62,7 @@ func TestPackagePortConflicts(t *testing.T) {
 		}},
 		{"port is free until first successful start", func(*testing.T) {
 			h.whileBound("127.0.0.1:5000", func() { h.run("! systemctl start p2pd") })
-			h.run("systemctl is-failed p2pd") // an automatic restart would now succeed and reserve the port
+			h.run("systemctl is-failed p2pd") // systemd must not restart p2pd, which would reserve the port
 			h.run(fmt.Sprintf(install, 2))
 			h.reboot()
 			h.mustBeFree(5000)
@@ -96,8 +96,8 @@ func TestPackagePortConflicts(t *testing.T) {
 		}},
 		{"removal releases port and setup reserves it", func(*testing.T) {
 			h.run("apt-get remove -y pullonce && " + fmt.Sprintf(install, 2) + " && systemctl start p2pd-ports")
-			// The node's recently closed connections on port 5000 (hex 1388) block other programs from binding it, but
-			// join must not report them as a conflict.
+			// p2pctl join must not report the node's recently closed connections on port 5000 (hex 1388) as a conflict,
+			// although they prevent other programs from binding the port.
 			h.mustExit(0, join+" --dry-run")
 			h.until("", "! grep -q ':1388 ' /proc/net/tcp /proc/net/tcp6")
 			h.mustBeFree(5000)

@@ -27,14 +27,15 @@ p2pctl() { :; }; docker() { :; }; command() { false; }; timeout() { false; }; sy
 	return string(out), err
 }
 
-func TestPrermAbortsIfUndoFails(t *testing.T) {
+func TestPrermAbortsIfDockerSetupCannotBeUndone(t *testing.T) {
 	out, err := runPrerm(t, `touch etc/docker/pullonce-undo.json; p2pctl() { [ "$*" != "setup docker --undo" ]; }`)
 	if err == nil || !strings.Contains(out, "p2pctl setup docker --undo") || strings.Contains(out, "systemctl stop") {
-		t.Errorf("prerm = %v, %q; want it to fail, print the undo command and leave services running", err, out)
+		t.Errorf("prerm returned %v with output %q; want it to fail, print the undo command and stop no services",
+			err, out)
 	}
 }
 
-func TestPrermWarnsAboutManualMirror(t *testing.T) {
+func TestPrermWarnsIfDaemonJSONListsLocalMirror(t *testing.T) {
 	for config, want := range map[string]bool{
 		`{"registry-mirrors": ["http://127.0.0.1:5000"]}`:                             true,
 		"{\"registry-mirrors\": [\n\"https://corp\",\n\"http://localhost:5001/\"\n]}": true,
@@ -43,20 +44,21 @@ func TestPrermWarnsAboutManualMirror(t *testing.T) {
 	} {
 		out, err := runPrerm(t, "echo '"+config+"' >etc/docker/daemon.json")
 		if err != nil || strings.Contains(out, "any local user") != want {
-			t.Errorf("prerm with %s = %v, %q; want a warning: %t", config, err, out, want)
+			t.Errorf("prerm with daemon.json %s returned %v, output %q; want a mirror warning: %t",
+				config, err, out, want)
 		}
 	}
 }
 
 func TestPrermWarnsIfDrainFails(t *testing.T) {
 	if out, err := runPrerm(t, ""); err != nil || !strings.Contains(out, "a purge deletes") {
-		t.Errorf("prerm = %v, %q; want a warning that a purge deletes the images", err, out)
+		t.Errorf("prerm returned %v with output %q; want a warning that a purge deletes the images", err, out)
 	}
 }
 
-// A running Docker daemon can use a mirror that daemon.json does not list, if the mirror was set by a dockerd flag or
-// the file was edited without a restart.
-func TestPrermWarnsAboutActiveMirror(t *testing.T) {
+// The package removal script must warn if the running Docker daemon uses a local mirror that daemon.json does not list.
+// This happens if a dockerd flag sets the mirror, or if the file was edited without a restart.
+func TestPrermWarnsIfRunningDockerUsesLocalMirror(t *testing.T) {
 	const local = `docker() { echo '["https://corp/","http://localhost:5000/"]'; };`
 	for prepare, want := range map[string]bool{
 		local: true,
@@ -66,12 +68,12 @@ func TestPrermWarnsAboutActiveMirror(t *testing.T) {
 	} {
 		out, err := runPrerm(t, `timeout() { shift; "$@"; };`+prepare)
 		if err != nil || strings.Contains(out, "any local user") != want {
-			t.Errorf("prerm with %s = %v, %q; want a warning: %t", prepare, err, out, want)
+			t.Errorf("prerm with mocks %s returned %v, output %q; want a mirror warning: %t", prepare, err, out, want)
 		}
 	}
 }
 
-func TestPrermWarnsAboutHostsFile(t *testing.T) {
+func TestPrermWarnsIfHostsTOMLListsLocalMirror(t *testing.T) {
 	for text, want := range map[string]bool{
 		`[host."http://localhost:5000"]`:    true,
 		`[host."http://127.0.0.1:5000/v2"]`: true,
@@ -81,7 +83,7 @@ func TestPrermWarnsAboutHostsFile(t *testing.T) {
 	} {
 		out, err := runPrerm(t, "mkdir -p etc/docker/certs.d/docker.io; echo '"+text+"' >."+hubHostsFile)
 		if err != nil || strings.Contains(out, "hosts.toml still lists") != want {
-			t.Errorf("prerm with %s = %v, %q; want a warning: %t", text, err, out, want)
+			t.Errorf("prerm with hosts.toml %s returned %v, output %q; want a mirror warning: %t", text, err, out, want)
 		}
 	}
 }

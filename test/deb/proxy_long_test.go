@@ -28,7 +28,7 @@ import (
 const coveredInCI = "TestProxyLifecycle covers the common case"
 
 // Docker sends all pulls through the proxy, so pulls must survive a crash of either the proxy or the node (P3).
-func TestProxyFaultTolerance(t *testing.T) {
+func TestProxyToleratesCrashesAndSetupFailures(t *testing.T) {
 	systemtest.OnlyLong(t, coveredInCI)
 	t.Parallel()
 	f := newProxyFarm(t, docker29, docker26, docker20)
@@ -61,8 +61,8 @@ func TestProxyFaultTolerance(t *testing.T) {
 		{"live-restore keeps containers running", func(*testing.T) {
 			h := f.hosts[1]
 			h.run(useRunc)
-			// Run containerd separately. If it restarted with Docker, it would treat a container that has no cgroup as
-			// leaked.
+			// Run containerd as a separate service so that it does not restart with Docker. After a restart, it would
+			// consider the test's container abandoned, because the container has no cgroup.
 			h.run(startContainerd)
 			h.addProbe(f.registries["docker.io"], "library/probe")
 
@@ -336,7 +336,7 @@ func TestProxyPreservesCorporateSettings(t *testing.T) {
 }
 
 // This test runs the commands in docs/docker-swarm.md, and then checks Compose, pinning and fast start with the proxy.
-func TestProxyWithSwarmComposeAndFastStart(t *testing.T) {
+func TestProxyWorksWithSwarmComposeAndFastStart(t *testing.T) {
 	systemtest.OnlyLong(t, coveredInCI)
 	t.Parallel()
 	compose, err := os.ReadFile(systemtest.Tool("compose/bin/docker-compose"))

@@ -150,7 +150,7 @@ func (u upload) checkDownloads(t *testing.T, times int) {
 	t.Helper()
 	layer := u.Layers[0]
 	if got := u.registry.Stats().Blobs[layer.Digest.String()].Bytes; got != int64(times)*layer.Size {
-		t.Errorf("%s: registry sent %d bytes of the layer; want %d downloads of %d bytes",
+		t.Errorf("pulling %s made the registry send %d layer bytes; want %d downloads of %d bytes",
 			u.name, got, times, layer.Size)
 	}
 }
@@ -274,8 +274,8 @@ func (f *proxyFarm) testSetupConfirmation(t *testing.T) {
 	}
 }
 
-// testPushReachesRegistry pushes a pinned image after its tag has changed upstream. If the node answered the push's
-// HEAD request from its cache, Docker would report success without updating the tag.
+// testPushReachesRegistry checks that pushing a pinned tag updates the upstream registry. If the node answered the
+// push's HEAD request from its cache, Docker would report success without updating the tag.
 func (f *proxyFarm) testPushReachesRegistry(t *testing.T) {
 	for _, h := range f.hosts {
 		old := f.addPublic(t, "ghcr.io")

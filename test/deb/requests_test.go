@@ -13,9 +13,9 @@ import (
 	"github.com/pullonce/pullonce/test/systemtest"
 )
 
-// With the containerd image store, Docker first requests each blob from the mirror, without credentials. For a private
-// image these attempts always fail, so they must cause only a few additional upstream requests.
-func TestPrivatePullRequestCount(t *testing.T) {
+// Pulling a private image through a node must add only a few upstream requests. Some are unavoidable, because Docker
+// with the containerd image store first requests each blob from the mirror without credentials, which always fails.
+func TestPrivateImagePullAddsFewUpstreamRequests(t *testing.T) {
 	t.Parallel()
 	f := newProxyFarm(t, docker29)
 	// The mock token service uses a non-default port. Without auth_realm, Docker would fail to get a token and

@@ -25,8 +25,8 @@ chmod +x /usr/bin/docker
 sed -i /ExecReload/d /etc/systemd/system/docker.service
 systemctl daemon-reload`
 
-// Docker 29.1.3 has a reload bug, so changing its mirror requires a restart. If Docker has containers, p2pctl must not
-// restart it without --yes.
+// p2pctl must not restart a Docker daemon that has containers unless --yes is given. The test simulates Docker 29.1.3,
+// which needs a restart to change its mirror because of a bug in its configuration reload.
 func TestDockerRestartRequiresConfirmation(t *testing.T) {
 	systemtest.OnlyLong(t, "unit tests cover the restart and the removal script")
 	t.Parallel()
@@ -64,7 +64,8 @@ func TestAnsibleRemoveToleratesStoppedDocker(t *testing.T) {
 	for _, isActive := range []bool{false, true} {
 		script := fmt.Sprintf("systemctl() { %t; }; p2pctl() { false; }; %s", isActive, undo[1])
 		if err := exec.Command("sh", "-c", script).Run(); (err != nil) != isActive {
-			t.Errorf("%s = %v; want a failure: %t", script, err, isActive)
+			t.Errorf("script %s returned %v; want an error only if Docker is running (running: %t)",
+				script, err, isActive)
 		}
 	}
 }

@@ -10,7 +10,7 @@ import (
 	"testing"
 )
 
-func TestAnsibleSetsWarmKeepOnlyOnServers(t *testing.T) {
+func TestAnsibleListsImagesToKeepWarmOnlyOnServers(t *testing.T) {
 	t.Parallel()
 	const role = playbooks + "/roles/pullonce"
 	tools := requireAnsible(t)

@@ -77,7 +77,7 @@ func (d *day) sentBytes() map[string]int64 {
 	return sent
 }
 
-// checkUpstreamBytes checks that the upstream sent no more copies of each blob during an episode than allowed (P1).
+// checkUpstreamBytes checks that the upstream did not send too many copies of any blob during one round of faults (P1).
 //
 // If a healthy host holds a blob for the whole episode, only offline or degraded hosts may download it again. Any other
 // blob may be downloaded once. Each fault doubles that limit, because it can destroy the only copy, partition the farm
@@ -133,8 +133,8 @@ func (d *day) checkDurability() {
 	}
 }
 
-// checkHistories resolves the hosted tag and the pinned tag on every host, and then checks that the history of each tag
-// is linearizable (P7).
+// checkHistories checks that all reads and writes of the hosted tag and the pinned tag were linearizable (P7). It first
+// adds a final read of both tags on every host.
 func (d *day) checkHistories() {
 	noFaults := &episode{serversHealthy: true}
 	for _, n := range d.Nodes {
@@ -185,7 +185,7 @@ func (h *history) write(host, digest string, do func() (acknowledged bool)) {
 	h.add(porcupine.Operation{Input: access{host, true, digest, time.Now()}, Call: call, Return: returned})
 }
 
-// read calls do and records it as a read, provided that do reports that the result must be up to date.
+// read calls do to resolve the tag, and records the result unless do reports that it is allowed to be stale.
 func (h *history) read(host string, do func() (digest string, mustBeCurrent bool)) {
 	call := h.clock.Add(1)
 	if digest, mustBeCurrent := do(); mustBeCurrent {
@@ -254,7 +254,7 @@ func (h *history) firstImpossibleRead() (access, bool) {
 	panic("history is not linearizable, but no offending read was found")
 }
 
-// checkNoWarnings checks that all warnings that mark the farm as degraded clear after the faults are removed. It
+// checkNoWarnings checks that the farm no longer reports itself as degraded ten minutes after the last fault. It
 // ignores warnings about hosts that have left the farm.
 func (d *day) checkNoWarnings() {
 	time.Sleep(10 * time.Minute)

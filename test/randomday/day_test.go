@@ -37,7 +37,7 @@ const (
 	upstreamRate = 2 * mib
 	diskRate     = 200 * mib
 
-	// quietTime is the pause between episodes. It is long enough for nodes to forget that a peer was unreachable.
+	// quietTime is the pause between rounds of faults. It lets nodes forget that a peer was unreachable.
 	quietTime = 15 * time.Second
 )
 
@@ -52,7 +52,7 @@ type day struct {
 
 	workload
 	hasLostServer bool                // whether a server and its tag records were permanently lost
-	lastHolders   map[string][]holder // blob holders after the previous episode, keyed by digest
+	lastHolders   map[string][]holder // nodes that stored each digest after the previous round of faults
 	corruptFiles  map[oci.Digest]bool // actual digests of deliberately corrupted blob files
 	verified      map[string][]byte   // verified blob contents, keyed by digest
 
@@ -134,7 +134,7 @@ func (d *day) runEpisode() {
 
 	d.startLoad(e, delay+duration)
 	if waitsForPush {
-		<-e.firstPushDone // an image is most vulnerable just after its push is acknowledged
+		<-e.firstPushDone // inject the faults right after a push, when the image has the fewest replicas
 	} else {
 		time.Sleep(delay)
 	}
@@ -179,7 +179,7 @@ func (d *day) note(format string, args ...any) {
 	d.timeline = append(d.timeline, d.stamp(format, args...))
 }
 
-// violate records a violation of the given promise.
+// violate records that the farm broke a guarantee from test/PROMISES.md, such as "P1".
 func (d *day) violate(promise, format string, args ...any) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -217,5 +217,6 @@ func (d *day) report(seed uint64) {
 			fmt.Sprintf("go test ./test/randomday -seed %d -episodes %d -count 10", seed, *episodes),
 		},
 	)
-	d.t.Errorf("seed %d has %d violations:\n%s", seed, len(d.violations), strings.Join(lines, "\n"))
+	d.t.Errorf("run with random seed %d violated the farm's guarantees %d times; want 0:\n%s",
+		seed, len(d.violations), strings.Join(lines, "\n"))
 }

@@ -43,8 +43,8 @@ const (
 	corruptPartial                // all hosts are healthy, but some hold a corrupt partial download
 )
 
-// chooseFaults randomly selects the faults for an episode. At most one host is replaced, because a push is acknowledged
-// once it has two replicas and is not guaranteed to survive the loss of two disks.
+// chooseFaults randomly selects the faults for one round of the test. It permanently destroys at most one host, because
+// a push is acknowledged once it has two replicas and may not survive the loss of two disks.
 func (d *day) chooseFaults(e *episode) []fault {
 	switch d.random.IntN(12) {
 	case 0:
@@ -212,9 +212,9 @@ func (d *day) fullDisk(n *testfarm.Node) fault {
 	return onHost(n, "has a full disk", degraded, n.Disk.Fill, n.Disk.Repair)
 }
 
-// bitRot kills an agent, corrupts one byte in each of its blobs and restarts it. The restart is needed because a
-// running node trusts verified files until the next scrub. If n is a server, bitRot only kills it, because corruption
-// would destroy replicas.
+// bitRot returns a fault that corrupts one byte in each of an agent's blobs. The fault also restarts the agent, because
+// a running node does not immediately reverify its files. If n is a server, the fault only kills it, because corruption
+// would destroy replicas of pushed images.
 func (d *day) bitRot(n *testfarm.Node) fault {
 	if n.IsServer() {
 		return d.kill(n)
@@ -253,7 +253,7 @@ func (d *day) corruptFile(path string) {
 	d.corruptFiles[oci.FromBytes(oci.SHA256, content)] = true
 }
 
-// corruptDownload corrupts the first download of one layer of the episode's new image.
+// corruptDownload makes the upstream corrupt the first download of a random layer of e.image.
 func (d *day) corruptDownload(e *episode) fault {
 	layer := pick(d, e.image.Layers)
 	d.corrupted = append(d.corrupted, e.image)
@@ -313,7 +313,7 @@ func (d *day) failingUpstream(e *episode) fault {
 	return fault{fmt.Sprintf("registry %s is unavailable (fault: %s)", u.Name, failure.Do), nil, outage, begin, end}
 }
 
-// badUplink breaks or slows the path from one host to a registry.
+// badUplink returns a fault that drops, refuses or throttles the connections from n to the registry u.
 func (d *day) badUplink(n *testfarm.Node, u *testfarm.Upstream) fault {
 	what := "is partitioned from "
 	begin := func() { d.Network.Partition(n.Host, u.Host) }

@@ -79,8 +79,8 @@ func (d *day) newImage(maxBytes int64) *images.Image {
 	return image
 }
 
-// prepareWorkload creates the pinned tag and the hosted tag. The pinned digest differs from the upstream's digest, so
-// that the test detects hosts that ignore the pin.
+// prepareWorkload pins a tag in pinnedRepo and pushes the first image to hostedRepo. The pinned digest differs from the
+// upstream's digest, so that the test detects hosts that ignore the pin.
 func (d *day) prepareWorkload() {
 	for range 4 {
 		d.versions = append(d.versions, d.newImage(1024))
@@ -102,8 +102,8 @@ func (d *day) newEpisode() *episode {
 	return e
 }
 
-// startLoad starts the clients for an episode. Most hosts pull the new image within two seconds, and the remaining
-// requests are spread over span.
+// startLoad starts clients that pull, push and pin images. Most hosts pull e.image within two seconds, and the
+// remaining requests are spread over span.
 func (d *day) startLoad(e *episode, span time.Duration) {
 	after := func(delay time.Duration, client func()) {
 		e.clients.Go(func() {
@@ -119,7 +119,7 @@ func (d *day) startLoad(e *episode, span time.Duration) {
 	}
 
 	nodes := slices.Clone(d.Nodes) // replacing a host modifies d.Nodes while the clients are running
-	// A stale read is most likely right after a write.
+	// readEverywhere reads a tag on all nodes. It runs right after each write, when stale results are most likely.
 	readEverywhere := func(read func(*episode, *testfarm.Node)) {
 		for _, n := range nodes {
 			after(0, func() { read(e, n) })
@@ -163,7 +163,7 @@ func (d *day) startLoad(e *episode, span time.Duration) {
 		server := pick(d, d.Servers())
 		version := pick(d, d.versions)
 		after(randomDelay(), func() {
-			_ = d.pin(server, version) // the history records the outcome
+			_ = d.pin(server, version) // may fail during a fault; checkHistories verifies the outcome
 			readEverywhere(d.readPinnedTag)
 		})
 	}
@@ -191,8 +191,8 @@ func (d *day) pullUpstream(e *episode, n *testfarm.Node, image upstreamImage) {
 	err := d.pull(n, repo, image.Image)
 	mayBeUnverified := time.Since(start) >= timing.VerificationWait && slices.Contains(d.corrupted, image)
 	if errors.Is(err, io.ErrUnexpectedEOF) && mayBeUnverified && !mayFail {
-		// The node timed out verifying the pieces left by an interrupted download and may have streamed a corrupt
-		// piece, so allow one retry.
+		// Allow one retry. The node may have timed out while verifying data left by an interrupted download, and
+		// aborted the response after finding that the data was corrupt.
 		err = d.pull(n, repo, image.Image)
 	}
 

@@ -25,7 +25,7 @@ func (d *day) runServerFailure() {
 	must := func(what string, n *testfarm.Node, do func() error) {
 		start := time.Now()
 		if err := do(); err != nil || time.Since(start) > operationLimit {
-			d.violate("P13", "%s on %s = %v after %v; want success within %v",
+			d.violate("P13", "with one faulty server, %s on %s returned %v after %v; want success within %v",
 				what, n.Name(), err, time.Since(start), operationLimit)
 		}
 	}
