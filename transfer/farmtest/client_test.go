@@ -27,7 +27,7 @@ type reader struct {
 // digest returns the digest of all bytes that were read.
 func (r *reader) digest() string { return "sha256:" + hex.EncodeToString(r.sum.Sum(nil)) }
 
-// open requests a blob and reads the headers.
+// open sends a GET request for a blob and returns after the response headers arrive, leaving the body unread.
 func open(t *testing.T, n *testfarm.Node, repo string, d fmt.Stringer) *reader {
 	t.Helper()
 	conn, err := n.Host.DialContext(t.Context(), "tcp", n.RegistryAddresses()[0])
@@ -58,7 +58,7 @@ func (r *reader) read(t *testing.T, n int64) {
 	}
 }
 
-func TestClientStallDoesNotBlockOthers(t *testing.T) {
+func TestStalledClientDoesNotBlockOtherClients(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 3})
 		const size = 16 * mib
@@ -89,7 +89,7 @@ func TestClientStallDoesNotBlockOthers(t *testing.T) {
 	})
 }
 
-func TestClientSlowReadDoesNotBlockOthers(t *testing.T) {
+func TestSlowClientDoesNotBlockOtherClients(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 2})
 		const size = 12 * mib
@@ -119,7 +119,7 @@ func TestClientSlowReadDoesNotBlockOthers(t *testing.T) {
 	})
 }
 
-func TestClientDisconnectDoesNotAffectOthers(t *testing.T) {
+func TestClientDisconnectDoesNotAffectOtherClients(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 3})
 		const size = 8 * mib
@@ -148,7 +148,7 @@ func TestClientDisconnectDoesNotAffectOthers(t *testing.T) {
 }
 
 // After its last client disconnects, a download continues only if it is nearly complete.
-func TestAbandonedDownload(t *testing.T) {
+func TestAbandonedDownloadStopsUnlessNearlyComplete(t *testing.T) {
 	t.Parallel()
 	t.Run("cancelled if just started", func(t *testing.T) {
 		testfarm.Test(t, func(t *testing.T) {
@@ -201,7 +201,8 @@ func TestAbandonedDownload(t *testing.T) {
 	})
 }
 
-// Nodes stream a blob while they download it. The upstream pauses until every client has received its first byte.
+// Nodes stream a blob to clients while they are still downloading it. To verify this, the test pauses the upstream
+// until every client has received its first byte.
 func TestClientReceivesDataDuringDownload(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 3})

@@ -10,9 +10,9 @@ import (
 	"github.com/pullonce/pullonce/test/testsize"
 )
 
-// The senders' windows shrink during congestion, so they reject most requests afterwards. Meanwhile, the receiver has
-// registered with a second holder, which must not send pieces that the receiver has already requested.
-func TestWarmPullRecoversFromCongestion(t *testing.T) {
+// When network congestion ends, a pull from peers must quickly return to full speed and receive few duplicate pieces.
+// Duplicates are a risk because the node contacts a second peer for the blob while its link is congested.
+func TestPullFromPeersRecoversFromCongestion(t *testing.T) {
 	testsize.Heavy(t)
 	testfarm.Test(t, func(t *testing.T) {
 		const size, rate, congestion = 30_000_000, 300 * testfarm.Mbit, 2 * time.Second
@@ -37,7 +37,8 @@ func TestWarmPullRecoversFromCongestion(t *testing.T) {
 
 			time.Sleep(time.Second)
 			if copies := float64(n.Host.Received()-before) / size; copies > 1.2 {
-				t.Errorf("%s received %.2f copies; want at most 1.2", n.Name(), copies)
+				t.Errorf("%s received %.2f times the blob size over the network; want at most 1.2 times",
+					n.Name(), copies)
 			}
 		}
 

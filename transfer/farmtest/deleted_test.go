@@ -105,7 +105,8 @@ func TestPullSurvivesDeletedPartialBlob(t *testing.T) {
 	})
 }
 
-// When a blob is pushed, the node must not count a cached copy as a replica if its file has been deleted (P5, P9).
+// Pushing a cached blob whose file has been deleted must write the file again. The stale cache entry does not count as
+// a replica (P5, P9).
 func TestPushRestoresDeletedBlobFile(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 1})

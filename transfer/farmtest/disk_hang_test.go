@@ -12,8 +12,8 @@ import (
 	"github.com/pullonce/pullonce/test/testsize"
 )
 
-// The farm keeps working when the disk hangs on a host that owns blobs and tags, stores replicas and is the catalog
-// leader (P3).
+// The farm keeps working when one host's disk hangs, even though that host is the catalog leader, stores replicas and
+// owns some of the blobs and tags (P3).
 func TestHungDiskDoesNotBlockFarm(t *testing.T) {
 	testsize.Heavy(t)
 	testfarm.Test(t, func(t *testing.T) {
@@ -70,8 +70,8 @@ func TestHungDiskDoesNotBlockFarm(t *testing.T) {
 	})
 }
 
-// An owner with a slow disk delays pulls on other hosts only briefly (P3).
-func TestTakeoverFromOwnerWithSlowDisk(t *testing.T) {
+// If the node responsible for downloading a blob has a slow disk, pulls on other hosts are delayed only briefly (P3).
+func TestTakeoverWhenOwnerHasSlowDisk(t *testing.T) {
 	testsize.Heavy(t)
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 4})

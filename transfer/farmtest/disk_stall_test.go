@@ -57,7 +57,7 @@ func TestBusyDisksCauseNoExtraDownloads(t *testing.T) {
 
 // A hung disk causes only a limited delay, both locally and on other hosts. Response headers must arrive before
 // containerd's 30-second timeout (P3).
-func TestHungDiskDelayIsBounded(t *testing.T) {
+func TestHungDiskDelaysPullsForLimitedTime(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 3})
 		frozen := f.Nodes[1]

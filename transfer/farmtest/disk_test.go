@@ -46,7 +46,7 @@ func pullTogether(t *testing.T, f *testfarm.Farm, d oci.Digest) {
 }
 
 // Hosts that are low on disk space still share blobs, whether they pull sequentially or concurrently (P1).
-func TestFullDiskHostsShareBlobs(t *testing.T) {
+func TestHostsLowOnDiskSpaceStillShareBlobs(t *testing.T) {
 	testsize.Heavy(t)
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 3, Change: testfarm.FullDisk(128 * mib)})
@@ -66,7 +66,7 @@ func TestFullDiskHostsShareBlobs(t *testing.T) {
 }
 
 // Hosts that pull concurrently share one download, even if the layer is larger than their caches.
-func TestOversizedLayerIsDownloadedOnce(t *testing.T) {
+func TestLayerLargerThanCacheIsDownloadedOnce(t *testing.T) {
 	testsize.Heavy(t)
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 3, Change: func(_ int, c *node.Config) {
@@ -97,7 +97,7 @@ func TestOversizedLayerIsDownloadedOnce(t *testing.T) {
 }
 
 // Pulls succeed even if no host can store anything. Each host may then download every layer from the upstream (P3, P4).
-func TestFullDiskHostsPassLayersThrough(t *testing.T) {
+func TestPullSucceedsWhenAllDisksAreFull(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 3, Change: testfarm.FullDisk(0)})
 		i := testfarm.PutImage(t, f, 1, testfarm.AppRepo, "latest", 3000, mib, 5*mib+1, 12*mib)
@@ -107,7 +107,7 @@ func TestFullDiskHostsPassLayersThrough(t *testing.T) {
 }
 
 // A host that cannot store blobs still fetches them from their owner instead of the upstream (P1, P4).
-func TestFullDiskHostPullsFromOwner(t *testing.T) {
+func TestHostWithFullDiskPullsFromBlobOwner(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 2})
 		full := f.AddAgent(func(c *node.Config) { testfarm.FullDisk(0)(0, c) })
@@ -152,8 +152,9 @@ func TestPullSurvivesLocalDiskFailure(t *testing.T) {
 	}
 }
 
-// If only one node has egress, the other nodes pull through it even if its disk is full or its link is slow (P3).
-func TestPullThroughDegradedEgressNode(t *testing.T) {
+// If only one node can reach the upstream, the other nodes pull through it even if its disk is full or its link is
+// slow (P3).
+func TestPullSucceedsWhenOnlyEgressNodeIsDegraded(t *testing.T) {
 	testsize.Heavy(t)
 	t.Parallel()
 	for name, impair := range map[string]func(*testfarm.Node){

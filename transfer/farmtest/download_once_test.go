@@ -109,7 +109,7 @@ func TestBlobDownloadedOnceAcrossRequests(t *testing.T) {
 			stats := f.Hub.Stats().Blobs[d.String()]
 			// Each repository requires a HEAD request, because no client has pulled a manifest that lists the blob.
 			if stats.Bytes != size || stats.Gets != 1 || stats.Heads != 2 {
-				t.Errorf("upstream stats = %+v; want 1 full GET and 2 HEADs", stats)
+				t.Errorf("upstream request statistics for the blob = %+v; want 1 full GET and 2 HEAD requests", stats)
 			}
 		})
 	})
@@ -127,7 +127,7 @@ func TestWrongRepoReturns404ForCachedBlob(t *testing.T) {
 					r := n.Request(t.Context(), method, "library/lacks/blobs/"+d.String())
 					if r.Status != http.StatusNotFound ||
 						method == http.MethodGet && !strings.Contains(string(r.Body), "BLOB_UNKNOWN") {
-						t.Errorf("%s %d-byte blob from the wrong repository = %d %s; want 404 BLOB_UNKNOWN",
+						t.Errorf("%s request for a %d-byte blob in the wrong repository = %d %s; want 404 BLOB_UNKNOWN",
 							method, size, r.Status, r.Body)
 					}
 				}
@@ -206,6 +206,7 @@ func TestPullFetchesOnlyRequestedPlatform(t *testing.T) {
 	})
 }
 
+// Peers send a small blob in a single reply (inline) instead of splitting it into pieces.
 func TestSmallBlobsAreSentInline(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 4})

@@ -11,7 +11,7 @@ import (
 )
 
 // After a node evicts some of its blobs, peers can still locate and fetch the remaining blobs (P1).
-func TestEvictKeepsOtherBlobsDiscoverable(t *testing.T) {
+func TestEvictLeavesRemainingBlobsAvailableToPeers(t *testing.T) {
 	testsize.Heavy(t)
 	testfarm.Test(t, func(t *testing.T) {
 		const repo, size, capacity = "library/app", mib / 2, 20
@@ -56,7 +56,7 @@ func TestEvictKeepsOtherBlobsDiscoverable(t *testing.T) {
 
 		pull(owner, newBlob(owner, capacity*size-size/2)) // evicts all other blobs from the owner
 		if got := owner.MustStatus().Store.Blobs; got > 1 {
-			t.Fatalf("owner has %d blobs; want at most 1", got)
+			t.Fatalf("owner has %d blobs after pulling a blob that fills its cache; want at most 1", got)
 		}
 
 		for i, d := range shared[evicted:] {

@@ -32,7 +32,8 @@ func TestForgedBlobIsRejected(t *testing.T) {
 
 				retryUntilOK(t, f, forgery+" with "+request, func() error { return get(n, data) })
 				if a.responses.Load() == before {
-					t.Errorf("%s, %s: forger served no requests; want at least one", forgery, request)
+					t.Errorf("forgery %s, GET with %s: malicious peer served no requests; want at least one",
+						forgery, request)
 				}
 			}
 		}
@@ -45,7 +46,7 @@ func TestForgedManifestIsRejected(t *testing.T) {
 		f, a := startForger(t)
 		for seed := uint64(121_000); a.responses.Load() == 0; seed++ {
 			if seed == 121_100 {
-				t.Fatal("forger served no requests for 100 manifests; want at least one")
+				t.Fatal("malicious peer served no requests while 100 manifests were pulled; want at least one")
 			}
 
 			i := testfarm.PutImage(t, f, seed, testfarm.AppRepo, "latest", 3000)

@@ -23,7 +23,8 @@ import (
 	"github.com/pullonce/pullonce/test/testfarm"
 )
 
-// A script defines a forger's responses for one blob. It must not be modified after it is passed to play.
+// A script defines the responses that a malicious peer sends for one blob. It must not be modified after it is passed
+// to forger.play.
 type script struct {
 	list     *piece.List
 	data     []byte                         // content returned by Piece
@@ -74,7 +75,7 @@ func scriptWithHeader(h piece.Header, data []byte) *script {
 	}
 }
 
-// withhold makes the forger respond with STATUS_BUSY to requests for the given pieces.
+// withhold makes the malicious peer respond with STATUS_BUSY to requests for the given pieces.
 func (s *script) withhold(pieces ...int) *script {
 	for _, i := range pieces {
 		s.pieces[i] = &transferpb.PieceReply{Status: transferpb.PieceReply_STATUS_BUSY}
@@ -82,7 +83,7 @@ func (s *script) withhold(pieces ...int) *script {
 	return s
 }
 
-// withReplies sets the replies that the forger sends to Register calls.
+// withReplies sets the replies that the malicious peer sends to Register RPCs.
 func (s *script) withReplies(replies ...*transferpb.RegisterReply) *script {
 	s.replies = replies
 	return s
@@ -106,8 +107,8 @@ type forger struct {
 	scatters  atomic.Int64 // number of Scatter calls
 }
 
-// startForger starts a farm with one server and two agents. A forger uses the last agent's certificate to handle that
-// agent's RPCs.
+// startForger starts a farm with one server and two agents. It returns the farm and a malicious peer that impersonates
+// the last agent, using that agent's certificate.
 func startForger(t *testing.T) (*testfarm.Farm, *forger) {
 	t.Helper()
 	f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 2})
@@ -144,7 +145,8 @@ func startForger(t *testing.T) (*testfarm.Farm, *forger) {
 	return f, a
 }
 
-// play switches the forger to script s. Open Register streams for the same blob receive the new script's replies.
+// play makes the malicious peer send the responses in s from now on, including on Register streams that are already
+// open for the same blob.
 func (a *forger) play(s *script) {
 	s.replaced = make(chan struct{})
 	if old := a.script.Swap(s); old != nil {
@@ -152,14 +154,14 @@ func (a *forger) play(s *script) {
 	}
 }
 
-// putBlob adds a blob to the upstream, choosing the content so that the forger is its owner.
+// putBlob adds a blob to the upstream, choosing the content so that the hash ring assigns it to the malicious peer.
 func (a *forger) putBlob(t *testing.T, f *testfarm.Farm, seed uint64, size int) ([]byte, oci.Digest) {
 	t.Helper()
 	data := testfarm.BytesOwnedBy(f, a.node, seed, size)
 	return data, testfarm.PutData(t, f, testfarm.AppRepo, data)
 }
 
-// dial connects to n with the forger's certificate and returns the RPC clients.
+// dial connects to n with the compromised agent's certificate and returns the RPC clients.
 func (a *forger) dial(n *testfarm.Node) *attacker.Target { return n.DialAs(a.node.Steal()) }
 
 // registration returns a Register request from member for the blob d in testfarm.AppRepo.
@@ -191,7 +193,7 @@ func awaitList(t *testing.T, stream transferpb.Transfer_RegisterClient) *transfe
 	for {
 		reply, err := stream.Recv()
 		if err != nil {
-			t.Fatalf("Register = %v; want a piece list", err)
+			t.Fatalf("receiving from the Register stream failed: %v; want a reply with a piece list", err)
 		}
 		if reply.GetList() != nil {
 			return reply
@@ -256,7 +258,7 @@ func sendHeartbeats(stream transferpb.Transfer_RegisterServer, until <-chan stru
 	}
 }
 
-// Exchange accepts any piece list that the caller sends.
+// Exchange accepts the caller's piece list without checking it, and by default claims to have every piece.
 func (a *forger) Exchange(stream transferpb.Transfer_ExchangeServer) error {
 	q, err := stream.Recv()
 	if err != nil {
@@ -309,7 +311,7 @@ func (a *forger) Range(_ context.Context, q *transferpb.RangeRequest) (*transfer
 	return reply, nil
 }
 
-// Scatter never replies.
+// Scatter simulates a hung peer by blocking until the call is cancelled.
 func (a *forger) Scatter(ctx context.Context, _ *transferpb.ScatterRequest) (*transferpb.ScatterReply, error) {
 	a.scatters.Add(1)
 	<-ctx.Done()

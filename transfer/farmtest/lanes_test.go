@@ -21,8 +21,8 @@ import (
 
 // A wiretap is a man-in-the-middle that observes and optionally modifies connections between nodes.
 type wiretap struct {
-	// tamper, if set, modifies the data sent in either direction on an unencrypted lane. earlier is the previous chunk
-	// of the same length, or nil if there is none.
+	// tamper, if set, modifies each chunk of data sent in either direction on an unencrypted connection. Its earlier
+	// argument is the previous chunk of the same length, or nil if there is none.
 	tamper func(data, earlier []byte) []byte
 
 	dials, open, plaintextBytes, tampered atomic.Int64
@@ -99,7 +99,8 @@ func (c *tappedConn) Close() error {
 	return c.Conn.Close()
 }
 
-// startTapped starts a server and agents behind a wiretap, one node for each value of peer.encrypt_layers.
+// startTapped starts a farm whose peer connections pass through tap. It starts one node for each element of encrypts,
+// which sets that node's peer.encrypt_layers option.
 func startTapped(t *testing.T, tap *wiretap, encrypts ...bool) *testfarm.Farm {
 	t.Helper()
 	f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: len(encrypts) - 1, Change: func(i int, c *node.Config) {
@@ -117,7 +118,7 @@ func startTapped(t *testing.T, tap *wiretap, encrypts ...bool) *testfarm.Farm {
 }
 
 // Layers are sent unencrypted only if both hosts have disabled peer.encrypt_layers.
-func TestLaneEncryptedUnlessBothHostsOptOut(t *testing.T) {
+func TestLayersAreEncryptedUnlessBothHostsOptOut(t *testing.T) {
 	testsize.Heavy(t)
 	t.Parallel()
 	for _, c := range []struct {
@@ -137,7 +138,8 @@ func TestLaneEncryptedUnlessBothHostsOptOut(t *testing.T) {
 
 				testfarm.PullAt(t, testfarm.AppRepo, testfarm.PutOwnedBy(t, f, f.Nodes[0], 4800, 32*mib), f.Nodes...)
 				if got := tap.plaintextBytes.Load(); (got > 0) != c.plaintext || (c.plaintext && got < 4*mib) {
-					t.Errorf("nodes sent %d unencrypted bytes; want unencrypted pieces: %v", got, c.plaintext)
+					t.Errorf("nodes sent %d unencrypted bytes; want at least 4 MiB if allowed, else 0 (allowed: %v)",
+						got, c.plaintext)
 				}
 				if s, _ := testfarm.StatusAt(t, f.Nodes[0], ""); c.plaintext && s.Totals.Peers.UnencryptedNodes != 2 {
 					t.Errorf("UnencryptedNodes = %d; want 2", s.Totals.Peers.UnencryptedNodes)
@@ -175,9 +177,9 @@ func TestLaneOpensOnlyForLargeBlobs(t *testing.T) {
 	})
 }
 
-// An attacker who tampers with an unencrypted lane can neither make a pull fail nor get an honest peer blamed for the
-// corrupt data (P2, P3, P12).
-func TestLaneTamperingDoesNotFailPull(t *testing.T) {
+// An attacker who tampers with an unencrypted data connection can neither make a pull fail nor get an honest peer
+// blamed for the corrupt data (P2, P3, P12).
+func TestPullSurvivesTamperingWithUnencryptedTraffic(t *testing.T) {
 	testsize.Heavy(t)
 	t.Parallel()
 	flip := func(isTarget func(size int) bool, at func(size int) int) func(data, _ []byte) []byte {
@@ -193,7 +195,7 @@ func TestLaneTamperingDoesNotFailPull(t *testing.T) {
 
 	for name, c := range map[string]struct {
 		tamper         func(data, earlier []byte) []byte
-		mayTryUpstream bool // the attack slows the swarm enough to trigger a trial download
+		mayTryUpstream bool // the attack slows peers down so much that a node may also try the upstream
 	}{
 		"corrupt pieces":   {tamper: flip(isLarge, func(size int) int { return size / 2 })},
 		"corrupt requests": {tamper: flip(isSmall, func(size int) int { return size - 1 })},
@@ -225,20 +227,21 @@ func TestLaneTamperingDoesNotFailPull(t *testing.T) {
 					time.Minute)
 				isReadAgain := testfarm.UpstreamBytes(f, d) > size+mib
 				if tap.tampered.Load() == 0 || (isReadAgain && !c.mayTryUpstream) {
-					t.Errorf("wiretap modified %d chunks, upstream sent %d bytes; want at least 1 chunk and 1 copy",
+					t.Errorf("attacker modified %d chunks, upstream sent %d bytes; want tampering and only 1 download",
 						tap.tampered.Load(), testfarm.UpstreamBytes(f, d))
 				}
 
 				if s, _ := testfarm.StatusAt(t, f.Nodes[0], ""); s.Totals.Peers.Mismatches > 0 || s.Degraded {
-					t.Errorf("status = %q with %+v; want healthy with no mismatches", s.Summary, s.Totals.Peers)
+					t.Errorf("farm status = %q, peer statistics = %+v; want a healthy farm with no checksum mismatches",
+						s.Summary, s.Totals.Peers)
 				}
 			})
 		})
 	}
 }
 
-// After a corrupt piece arrives on an unencrypted lane, the node uses TLS with that peer for one minute (P2).
-func TestLaneUsesTLSAfterCorruptPiece(t *testing.T) {
+// After a corrupt piece arrives on an unencrypted connection, the node uses TLS with that peer for one minute (P2).
+func TestPeerTrafficSwitchesToTLSAfterCorruptPiece(t *testing.T) {
 	testsize.Heavy(t)
 	testfarm.Test(t, func(t *testing.T) {
 		var hasFlipped atomic.Bool

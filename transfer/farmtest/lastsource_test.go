@@ -18,9 +18,9 @@ func disconnectFor(n *testfarm.Node, d time.Duration) {
 	time.AfterFunc(d, n.Host.Reconnect)
 }
 
-// If the upstream fails, nodes wait for an unresponsive peer that holds the blob. The second pull starts after the peer
-// has been marked as unresponsive (P3).
-func TestPullWaitsForHolderIfUpstreamFails(t *testing.T) {
+// If the upstream fails, nodes wait for an unresponsive peer that has the blob. This applies whether the pull starts
+// before or after the peer is marked as unresponsive (P3).
+func TestPullWaitsForUnresponsivePeerIfUpstreamFails(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 2})
 		holder := f.Nodes[2]
@@ -48,7 +48,7 @@ func TestPullWaitsForHolderIfUpstreamFails(t *testing.T) {
 }
 
 // A failing download from one repository must not fail a pull of the same blob from another repository (P3).
-func TestPullSurvivesFailureInOtherRepo(t *testing.T) {
+func TestPullSurvivesUpstreamFailureInOtherRepository(t *testing.T) {
 	t.Parallel()
 	for name, fault := range map[string]hub.Fault{
 		"hang": {Do: hub.Hang},
@@ -76,8 +76,8 @@ func TestPullSurvivesFailureInOtherRepo(t *testing.T) {
 	}
 }
 
-// Hosts without egress wait for the only node with egress if that node is briefly unreachable (P1, P3).
-func TestPullWaitsForOnlyEgressNode(t *testing.T) {
+// If the only node with upstream access is briefly unreachable, pulls on other nodes wait for it to return (P1, P3).
+func TestPullWaitsForEgressNodeToReconnect(t *testing.T) {
 	testsize.Heavy(t)
 	t.Parallel()
 	for _, isFull := range []bool{false, true} {
@@ -106,7 +106,7 @@ func TestPullWaitsForOnlyEgressNode(t *testing.T) {
 				time.Sleep(2 * time.Second)
 				disconnectFor(f.Nodes[0], outage)
 				if took, usual := wait(), testfarm.TimeFor(size, rate); took > usual+outage+maxDelay {
-					t.Errorf("pull took %v; want at most %v (transfer) + %v (outage) + %v",
+					t.Errorf("pull took %v; want at most %v (transfer) + %v (outage) + %v (tolerance)",
 						took, usual, outage, maxDelay)
 				}
 			})
@@ -116,7 +116,7 @@ func TestPullWaitsForOnlyEgressNode(t *testing.T) {
 
 // A host with a full disk falls back to the upstream while the owner is unreachable. It switches back to the owner when
 // the upstream fails (P3).
-func TestFullDiskHostSwitchesBackToOwner(t *testing.T) {
+func TestHostWithFullDiskRetriesOwnerIfUpstreamFails(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 1, Hub: hub.Config{Rate: mib}})
 		owner := f.Nodes[0]

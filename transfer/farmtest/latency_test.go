@@ -14,8 +14,8 @@ import (
 	"github.com/pullonce/pullonce/test/testfarm"
 )
 
-// A cold pull must not wait for a timer or an uninvolved node. Computation takes no virtual time, so any delay comes
-// from the network or a timer.
+// Pulling an uncached blob must not wait for a timer or for a node that is not involved in the transfer. The test runs
+// in virtual time, so CPU time does not affect the measured duration.
 func TestColdPullHasNoExtraLatency(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 2})
@@ -41,7 +41,7 @@ func TestPullWaitsForDelayedUpstream(t *testing.T) {
 		testfarm.StartPulls(t, testfarm.LayerPulls(t, i, 1), f.Nodes...)()
 		testfarm.WantCopies(t, f, i, 1)
 
-		// No manifest lists this blob, so the node requests its size first and incurs the delay twice.
+		// No manifest lists this blob, so the node must wait for two slow upstream responses: its size, then its data.
 		data := testfarm.RandomBytes(2, 2*mib)
 		testfarm.PutData(t, f, testfarm.AppRepo, data)
 		testfarm.StartPulls(t, func(n *testfarm.Node) error { return testfarm.GetRange(n, data, 5, 5) }, f.Nodes...)()

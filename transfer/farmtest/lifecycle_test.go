@@ -12,7 +12,8 @@ import (
 	"github.com/pullonce/pullonce/test/testsize"
 )
 
-// After a short partition, two nodes can be registered with each other. Neither may keep the other's swarm open (P4).
+// Nodes must release all transfer state after a pull, even if a brief network partition has caused two nodes to request
+// the same blob from each other (P4).
 func TestSwarmClosesAfterPartitionHeals(t *testing.T) {
 	testsize.Heavy(t)
 	t.Parallel()
@@ -44,8 +45,9 @@ func TestSwarmClosesAfterPartitionHeals(t *testing.T) {
 	}
 }
 
-// A slow peer triggers a trial download from the upstream. If the trial fails, nodes keep using the peer.
-func TestFailedTrialCausesNoTakeover(t *testing.T) {
+// When a peer is slow, one node tests whether the upstream is faster. If that trial download fails, the nodes keep
+// using the slow peer.
+func TestSlowPeerIsKeptIfTrialDownloadFails(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 3})
 		holder := f.Nodes[0]
@@ -61,7 +63,8 @@ func TestFailedTrialCausesNoTakeover(t *testing.T) {
 			takeovers = takeovers + n.Transfer().Takeovers
 		}
 		if trials != 1 || takeovers != 0 {
-			t.Errorf("trials, takeovers = %d, %d; want 1, 0", trials, takeovers)
+			t.Errorf("nodes tried the upstream %d times and took over the download %d times; want 1 and 0",
+				trials, takeovers)
 		}
 	})
 }

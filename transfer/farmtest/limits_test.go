@@ -14,11 +14,11 @@ import (
 )
 
 // Transfers between nodes stay within the configured rate limit, but use most of the allowed bandwidth (P1, P3, P10).
-func TestRateLimitBetweenPeers(t *testing.T) {
+func TestRateLimitAppliesToPeerTransfers(t *testing.T) {
 	t.Parallel()
 	const count, size, limit = 4, 4 * mib, mib
-	// The limiter allows an initial burst of one maximum-size message, and accounts for the last messages only after
-	// they arrive.
+	// The rate limit delays only this many bytes. It exempts an initial burst of one maximum-size message (5 MiB), and
+	// counts the last messages (3 MiB) only after they have arrived.
 	const limited = count*size - 5*mib - 3*mib
 	for name, change := range map[string]func(int, *node.Config){
 		"upload":   func(_ int, c *node.Config) { c.Peers.Upload = limit },
@@ -45,7 +45,7 @@ func TestRateLimitBetweenPeers(t *testing.T) {
 				minTime := testfarm.TimeFor(limited, limit)
 				maxTime := testfarm.TimeFor(count*size, limit) * 4 / 3
 				if took := time.Since(start); took < minTime || took > maxTime {
-					t.Errorf("the pulls took %v; want %v to %v", took, minTime, maxTime)
+					t.Errorf("rate-limited pulls took %v; want between %v and %v", took, minTime, maxTime)
 				}
 				if got := f.Hub.Stats().BlobBytes; got > count*size {
 					t.Errorf("upstream sent %d bytes; want at most %d", got, count*size)

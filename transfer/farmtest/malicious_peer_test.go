@@ -25,9 +25,9 @@ import (
 // mismatch is the reply that an owner sends when its piece list does not match the blob's digest.
 var mismatch = &transferpb.RegisterReply{Error: &peerspb.Error{Code: peerspb.Error_CODE_MISMATCH, Text: "false list"}}
 
-// A node that receives a forged piece list counts it in a metric and downloads the blob from the upstream once
-// (P2, P12).
-func TestForgedListFallsBackToUpstream(t *testing.T) {
+// If a peer sends a forged piece list (the checksums of a blob's pieces), the node increments a metric and downloads
+// the blob from the upstream exactly once (P2, P12).
+func TestForgedPieceListCausesUpstreamFallback(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		const size = 3*mib + 99
 		f, a := startForger(t)
@@ -45,8 +45,8 @@ func TestForgedListFallsBackToUpstream(t *testing.T) {
 	})
 }
 
-// The node detects each kind of invalid reply before any corrupt data reaches the client, so the client's first request
-// succeeds (P2, P3).
+// A pull succeeds on the first attempt even if the blob's owner sends invalid replies, because the node detects them
+// before any corrupt data reaches the client (P2, P3).
 func TestPullSurvivesInvalidOwnerReplies(t *testing.T) {
 	testsize.Heavy(t)
 	t.Parallel()
@@ -72,15 +72,15 @@ func TestPullSurvivesInvalidOwnerReplies(t *testing.T) {
 
 				testfarm.PullAt(t, testfarm.AppRepo, d, f.Nodes[0])
 				if a.responses.Load() == 0 {
-					t.Error("forger served no requests; want at least one")
+					t.Error("malicious peer served no requests; want at least one")
 				}
 			})
 		})
 	}
 }
 
-// The owner changes its replies after the client has received a forged first piece. The valid pieces that follow must
-// complete neither the response nor the blob on disk (P2, P12).
+// A node must never combine forged and valid pieces into a complete response or a stored blob. In this test, a
+// malicious peer forges the first piece, and the remaining data is valid (P2, P12).
 func TestForgedAndValidPiecesAreNotCombined(t *testing.T) {
 	testsize.Heavy(t)
 	t.Parallel()
@@ -135,9 +135,9 @@ func TestForgedAndValidPiecesAreNotCombined(t *testing.T) {
 	}
 }
 
-// A node restarts with forged pieces on disk after the forger has stopped. The first piece is missing, so the node
-// detects the forgery before any client receives corrupt data (P2, P3).
-func TestForgedListOnDiskDoesNotFailPull(t *testing.T) {
+// Pulls succeed after a node restarts with a forged piece of the blob on disk. The blob's first piece is not on disk,
+// so the node detects the forgery before it sends any corrupt data to a client (P2, P3).
+func TestForgedPieceListOnDiskDoesNotFailPull(t *testing.T) {
 	testsize.Heavy(t)
 	t.Parallel()
 	for name, c := range map[string]struct{ victim, first int }{ // node 0 is the forger's successor on the ring
@@ -176,9 +176,9 @@ func TestForgedListOnDiskDoesNotFailPull(t *testing.T) {
 	}
 }
 
-// The blob's digest verifies the hash states in a piece list, but not the list's header. Nodes store the header with
-// the blob, so an unusual header must not make the stored blob unusable (P2).
-func TestForgedListHeaderKeepsBlobUsable(t *testing.T) {
+// A cached blob must remain usable even if a peer supplied unusual metadata for it, such as a tiny piece size. Nodes
+// store this metadata (the piece list header) with the blob, but cannot verify it against the digest (P2).
+func TestForgedMetadataDoesNotMakeCachedBlobUnusable(t *testing.T) {
 	t.Parallel()
 	for name, c := range map[string]struct {
 		size   int
@@ -233,7 +233,7 @@ func TestPullAvoidsPeerWithCorruptPieces(t *testing.T) {
 
 		testfarm.PullAt(t, testfarm.AppRepo, d, n)
 		if got := n.MustStatus().Peers.Mismatches; got == 0 || a.responses.Load() > pieces/2 {
-			t.Errorf("forger sent %d pieces, causing %d mismatches; want at most %d pieces and at least 1 mismatch",
+			t.Errorf("malicious peer sent %d pieces, %d were rejected; want at most %d sent and at least 1 rejected",
 				a.responses.Load(), got, pieces/2)
 		}
 		if got := testfarm.UpstreamBytes(f, d); got != pieces*mib {
@@ -243,7 +243,7 @@ func TestPullAvoidsPeerWithCorruptPieces(t *testing.T) {
 }
 
 // A node verifies unsolicited pieces that a peer pushes with the Scatter RPC (P2).
-func TestScatterRejectsCorruptPiece(t *testing.T) {
+func TestScatterRPCRejectsCorruptPiece(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f, a := startForger(t)
 		n := f.Nodes[0]
@@ -265,7 +265,8 @@ func TestScatterRejectsCorruptPiece(t *testing.T) {
 			Data:   forgedBytes(mib),
 		})
 		if got := n.MustStatus().Peers.Mismatches; reply.GetAccepted() || got != 1 {
-			t.Errorf("Scatter(corrupt piece) = %v, %v with %d mismatches; want rejected with 1", reply, err, got)
+			t.Errorf("Scatter(corrupt piece) = %v, %v, mismatch count = %d; want a rejection and a count of 1",
+				reply, err, got)
 		}
 
 		if err := <-first; errors.Is(err, testfarm.ErrCorruptData) {
@@ -275,8 +276,8 @@ func TestScatterRejectsCorruptPiece(t *testing.T) {
 	})
 }
 
-// The forger announces a partial copy of a blob to the owner, and returns a forged piece list when the owner queries
-// it. Clients must still get the correct blob (P2, P12).
+// Clients get the correct blob even if a malicious peer claims to have a partial copy and then supplies forged
+// checksums for its pieces (P2, P12).
 func TestForgedAnnouncementCannotCorruptBlob(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		const size = 2 * mib
@@ -312,14 +313,14 @@ func TestForgedAnnouncementCannotCorruptBlob(t *testing.T) {
 		}
 
 		if a.responses.Load() == 0 {
-			t.Error("forger served no requests; want at least one")
+			t.Error("malicious peer served no requests; want at least one")
 		}
 	})
 }
 
-// The forger repeatedly registers and disconnects without responding to the owner's Scatter calls. These pending calls
-// must not prevent the owner from serving other nodes (P4).
-func TestScatterToHungPeerDoesNotBlockOthers(t *testing.T) {
+// A blob's owner must keep serving other nodes while a malicious peer repeatedly requests the blob and disconnects
+// without acknowledging the pieces pushed to it (P4).
+func TestPushingPiecesToHungPeerDoesNotBlockOtherPeers(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		const size = 9 * mib
 		f, a := startForger(t)
@@ -346,8 +347,8 @@ func TestScatterToHungPeerDoesNotBlockOthers(t *testing.T) {
 	})
 }
 
-// A client requests a range from a repository that returns corrupt data, such as an attacker's proxy. Later pulls of
-// the same blob must not be affected (P2, P12).
+// Corrupt data returned for a range request must not affect later pulls of the same blob. Such data could come from a
+// repository that an attacker controls (P2, P12).
 func TestForgedRangeDoesNotPoisonCache(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		const size, at, proxy = 8 * mib, 5 * mib, "mallory/proxy"

@@ -105,7 +105,8 @@ func TestRPCRejectsSpoofedNodeID(t *testing.T) {
 			} {
 				err := target.Send(t.Context(), "/pullonce."+call, m)
 				if denied, want := grpcstatus.Code(err) == codes.PermissionDenied, name != agent.ID(); denied != want {
-					t.Errorf("%s with node ID %q = %v; want PermissionDenied: %v", call, name, err, want)
+					t.Errorf("RPC %s with node ID %q returned error %v; want permission denied = %v",
+						call, name, err, want)
 				}
 			}
 		}
@@ -147,8 +148,8 @@ func TestRPCRejectsInvalidRepository(t *testing.T) {
 	})
 }
 
-// The owner has its own credentials for a private repository, but must not use them on behalf of a member that has no
-// token. The member's requests must not block authorized clients either (P6, P12).
+// A node must not use its own credentials to download a private blob for a peer that has no token. That peer's requests
+// must not block authorized clients either (P6, P12).
 func TestRPCForPrivateBlobRequiresToken(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		const size = 2 * mib
@@ -206,9 +207,9 @@ func TestRPCForPrivateBlobRequiresToken(t *testing.T) {
 	})
 }
 
-// A compromised member claims that an upstream blob belongs to a hosted repository. The owner must not record this
-// link, because nodes rely on their local links when the catalog has no quorum (P12).
-func TestRPCCannotLinkBlobToHostedRepo(t *testing.T) {
+// A node must ignore a compromised peer's claim that an upstream blob belongs to a hosted repository. Otherwise, the
+// node would serve the blob from that repository whenever the catalog has no quorum (P12).
+func TestRPCCannotAddBlobToHostedRepository(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 2})
 		server := f.Nodes[0]
@@ -243,7 +244,7 @@ func TestRPCCannotLinkBlobToHostedRepo(t *testing.T) {
 }
 
 // A node closes a peer connection that sends malformed data, and continues to serve other connections.
-func TestRPCMalformedDataClosesConnection(t *testing.T) {
+func TestRPCServerClosesConnectionOnMalformedData(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		const preface = "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 		f, server, agent, target := startWithAttacker(t)

@@ -32,7 +32,7 @@ func getRanges(t *testing.T, n *testfarm.Node, repo string, data []byte, wanted 
 	}
 	_, parameters, err := mime.ParseMediaType(r.Header.Get("Content-Type"))
 	if err != nil || r.StatusCode != http.StatusPartialContent {
-		return fmt.Errorf("GET %d ranges on %s = %d, %v, %d bytes; want a multipart 206 response",
+		return fmt.Errorf("GET of %d ranges on %s returned status %d, headers %v, %d bytes; want a multipart 206",
 			len(wanted), n.ID(), r.StatusCode, r.Header, len(body))
 	}
 
@@ -94,7 +94,7 @@ func TestMultiRangeFetchesOnlyRequestedBytes(t *testing.T) {
 	})
 }
 
-func TestMultiRangeWithManyPartsUsesSwarm(t *testing.T) {
+func TestMultiRangeWithManyPartsDownloadsBlobOnce(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 2})
 		const size = 8 * mib

@@ -55,7 +55,7 @@ func partialFile(t *testing.T, n *testfarm.Node, d oci.Digest) string {
 	return paths[0]
 }
 
-func TestPartialFileCorruptPieceIsRefetched(t *testing.T) {
+func TestCorruptPieceInPartialFileIsDownloadedAgain(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		const size, corruptAt = 8 * mib, 6 * mib
 		f := testfarm.Start(t, testfarm.Options{Servers: 1})
@@ -78,7 +78,7 @@ func TestPartialFileCorruptPieceIsRefetched(t *testing.T) {
 	})
 }
 
-func TestCorruptPartialIsReplacedFromPeer(t *testing.T) {
+func TestCorruptPartialFileIsReplacedFromPeer(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 3})
 		victim := f.Nodes[3]
@@ -96,7 +96,7 @@ func TestCorruptPartialIsReplacedFromPeer(t *testing.T) {
 	})
 }
 
-func TestCorruptPartialDoesNotFailPull(t *testing.T) {
+func TestCorruptPartialFileDoesNotFailPull(t *testing.T) {
 	testsize.Heavy(t)
 	t.Parallel()
 	for name, c := range map[string]struct {
@@ -140,9 +140,9 @@ func TestCorruptPartialDoesNotFailPull(t *testing.T) {
 	}
 }
 
-// During a long download, a client cannot wait until the digest is verified, so it receives the stored pieces
-// unverified. If they turn out to be corrupt, the response is aborted and the next pull succeeds.
-func TestCorruptPartialAbortsSlowPullOnce(t *testing.T) {
+// If a slow download resumes from a corrupt partial file, the first response is aborted and the next pull succeeds.
+// The node has to send the stored data before it can verify the digest, because the client would otherwise time out.
+func TestCorruptPartialFileAbortsOnlyFirstSlowPull(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 1})
 		n := f.Nodes[1]
@@ -163,7 +163,7 @@ func TestCorruptPartialAbortsSlowPullOnce(t *testing.T) {
 	})
 }
 
-func TestPassThroughDeletesCorruptPartial(t *testing.T) {
+func TestCorruptPartialFileIsDeletedAfterDiskFillsUp(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 1, Hub: hub.Config{Rate: mib}})
 		n := f.Nodes[0]
@@ -185,8 +185,8 @@ func TestPassThroughDeletesCorruptPartial(t *testing.T) {
 	})
 }
 
-// A fully downloaded blob loses a piece while its commit is waiting for fsync. The node fetches the piece again (P3).
-func TestPartialFileTruncatedBeforeCommit(t *testing.T) {
+// If a downloaded file is truncated before it is committed to the cache, the node fetches the lost piece again (P3).
+func TestPullSurvivesFileTruncationBeforeCommit(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 1})
 		owner := f.Nodes[1]
@@ -201,9 +201,9 @@ func TestPartialFileTruncatedBeforeCommit(t *testing.T) {
 	})
 }
 
-// Several idle hosts have the same corrupt partial file, and each could resume it after becoming the swarm's root.
-// Even so, only a client's first attempt may fail.
-func TestCorruptPartialOnManyHosts(t *testing.T) {
+// A client's second pull must succeed even if several idle hosts have the same corrupt partial file, from which each of
+// them could resume the download.
+func TestCorruptPartialFileOnManyHostsDoesNotFailRetry(t *testing.T) {
 	testsize.Heavy(t)
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 5})
@@ -220,8 +220,8 @@ func TestCorruptPartialOnManyHosts(t *testing.T) {
 	})
 }
 
-// A response in progress completes even if the disk loses a piece and then rejects further writes (P3).
-func TestPullSurvivesLostPieceOnFullDisk(t *testing.T) {
+// A response in progress completes even if the blob's file is truncated and the disk then fills up (P3).
+func TestPullSurvivesFileTruncationOnFullDisk(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 1})
 		n := f.Nodes[0]

@@ -11,7 +11,7 @@ import (
 )
 
 // A node verifies a blob from the upstream even if it streams the blob without storing it (P2).
-func TestPassThroughRejectsCorruptUpstream(t *testing.T) {
+func TestPassThroughRejectsCorruptUpstreamData(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 1, Change: testfarm.FullDisk(0)})
 		data := testfarm.RandomBytes(1, 3*mib)
@@ -27,8 +27,8 @@ func TestPassThroughRejectsCorruptUpstream(t *testing.T) {
 	})
 }
 
-// A node verifies a blob from its owner even if it streams the blob without storing it (P2, P12).
-func TestPassThroughRejectsForgedRanges(t *testing.T) {
+// A node verifies a blob from a peer even if it streams the blob to the client without storing it (P2, P12).
+func TestPassThroughRejectsForgedDataFromPeer(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f, a := startForger(t)
 		data, d := a.putBlob(t, f, 1, 3*mib)
@@ -49,8 +49,8 @@ func TestPassThroughRejectsForgedRanges(t *testing.T) {
 	})
 }
 
-// The disk fills up after the client has received a forged first piece. The node then streams the rest of the blob,
-// which is valid. It must use the forged piece list to detect that the two parts do not match (P2, P12).
+// A node must abort a response that began with forged data from a peer, even if its disk then fills up and it streams
+// the valid remainder of the blob without storing it (P2, P12).
 func TestPassThroughAbortsAfterForgedPiece(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f, a := startForger(t)

@@ -31,7 +31,7 @@ func rangePulls(data []byte, count int) func(*testfarm.Node) error {
 }
 
 // If range requests cover an entire layer, the farm downloads the layer once and caches it (P1).
-func TestRangesCoveringLayerAreCached(t *testing.T) {
+func TestRangeRequestsCoveringWholeLayerCacheIt(t *testing.T) {
 	testsize.Heavy(t)
 	testfarm.Test(t, func(t *testing.T) {
 		const size, rate = 10_000_000, mib
@@ -70,7 +70,7 @@ func wantSwarmOnly(t *testing.T, f *testfarm.Farm, d oci.Digest, size int64) {
 
 // Nodes forward short range requests for an uncached blob to the upstream, and count the bytes in a metric. This is an
 // exception to the rule that each byte is downloaded only once (P1).
-func TestRangeOfUncachedBlobIsForwarded(t *testing.T) {
+func TestRangeOfUncachedBlobIsForwardedToUpstream(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		const size, length = 8 * mib, 1000
 		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 1})
@@ -84,7 +84,7 @@ func TestRangeOfUncachedBlobIsForwarded(t *testing.T) {
 				}
 			}
 			if got := n.Metric(testfarm.ColdRangeBytes); got != 2*length {
-				t.Errorf("%s = %.0f on %s; want %d", testfarm.ColdRangeBytes, got, n.ID(), 2*length)
+				t.Errorf("metric %s = %.0f on node %s; want %d", testfarm.ColdRangeBytes, got, n.ID(), 2*length)
 			}
 		}
 
@@ -96,7 +96,7 @@ func TestRangeOfUncachedBlobIsForwarded(t *testing.T) {
 }
 
 // If any node has cached a blob, range requests for it cause no upstream traffic (P1).
-func TestRangeOfCachedBlobUsesSwarm(t *testing.T) {
+func TestRangeOfCachedBlobIsFetchedFromPeers(t *testing.T) {
 	testsize.Heavy(t)
 	t.Parallel()
 	for name, stopOwner := range map[string]bool{"cached on owner": false, "cached on peer only": true} {
@@ -131,7 +131,7 @@ func TestRangeOfCachedBlobUsesSwarm(t *testing.T) {
 }
 
 // A node that is not allowed to contact the upstream fetches ranges from its peers (P1).
-func TestRangeWithoutUpstreamAccessUsesSwarm(t *testing.T) {
+func TestRangeIsFetchedFromPeersWithoutUpstreamAccess(t *testing.T) {
 	t.Parallel()
 	for name, change := range map[string]func(*node.Config){
 		"no egress":   func(c *node.Config) { c.Egress = node.EgressNo },
@@ -155,9 +155,9 @@ func TestRangeWithoutUpstreamAccessUsesSwarm(t *testing.T) {
 	}
 }
 
-// Large ranges are fetched through the swarm. Clients request them when they resume a pull or download a large layer in
-// chunks (P1).
-func TestRangeUsesSwarmWhenLarge(t *testing.T) {
+// Nodes serve large ranges from one shared download instead of forwarding each request to the upstream. Clients request
+// such ranges when they resume a pull or download a layer in chunks (P1).
+func TestLargeRangeRequestsShareOneDownload(t *testing.T) {
 	testsize.Heavy(t)
 	t.Parallel()
 	const size = 40 * mib
@@ -177,8 +177,9 @@ func TestRangeUsesSwarmWhenLarge(t *testing.T) {
 	}
 }
 
-// A range request finds the only cached copy of a blob, even if it is on neither the owner nor its successor (P1).
-func TestRangeFindsHolderUnknownToOwner(t *testing.T) {
+// A range request finds the only cached copy of a blob, even if that copy is on neither the blob's owner nor the next
+// node on the hash ring (P1).
+func TestRangeRequestFindsOnlyCachedCopyInFarm(t *testing.T) {
 	t.Parallel()
 	for name, ownerReturns := range map[string]bool{"owner restarted": true, "owner stopped": false} {
 		t.Run(name, func(t *testing.T) {
@@ -212,7 +213,7 @@ func TestRangeFindsHolderUnknownToOwner(t *testing.T) {
 }
 
 // If a blob's owner cannot reach the upstream, the next node on the ring downloads the blob instead (P3).
-func TestTakeoverFromOwnerWithoutUpstream(t *testing.T) {
+func TestTakeoverWhenOwnerCannotReachUpstream(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 1})
 		owner := f.AddAgent(testfarm.WithoutUpstream)
@@ -228,7 +229,7 @@ func TestTakeoverFromOwnerWithoutUpstream(t *testing.T) {
 }
 
 // A node whose peers are all down fetches a range from the upstream only if UpstreamFallback is enabled.
-func TestRangeRespectsUpstreamFallback(t *testing.T) {
+func TestRangeRequestHonorsUpstreamFallbackSetting(t *testing.T) {
 	t.Parallel()
 	for name, fallback := range map[string]bool{"fallback enabled": true, "fallback disabled": false} {
 		t.Run(name, func(t *testing.T) {
@@ -244,7 +245,7 @@ func TestRangeRespectsUpstreamFallback(t *testing.T) {
 				f.Kill(f.Nodes[0])
 				err := testfarm.GetRange(n, data, 2*mib, 1000)
 				if (err == nil) != fallback || (testfarm.UpstreamBytes(f, d) > 0) != fallback {
-					t.Errorf("GetRange() = %v with %d bytes from the upstream; want a successful download: %v",
+					t.Errorf("GetRange() = %v and the upstream sent %d bytes; want download from upstream = %v",
 						err, testfarm.UpstreamBytes(f, d), fallback)
 				}
 			})
@@ -253,7 +254,7 @@ func TestRangeRespectsUpstreamFallback(t *testing.T) {
 }
 
 // If the upstream ignores Range headers, the farm serves all ranges from one sequential download.
-func TestRangeWhenUpstreamIgnoresRanges(t *testing.T) {
+func TestRangeRequestsSucceedIfUpstreamIgnoresRanges(t *testing.T) {
 	testsize.Heavy(t)
 	testfarm.Test(t, func(t *testing.T) {
 		const size = 48 * mib
@@ -273,7 +274,7 @@ func TestRangeWhenUpstreamIgnoresRanges(t *testing.T) {
 		testfarm.Concurrently(t, requests[0])
 		testfarm.Concurrently(t, requests[1:]...)
 
-		// The node closes the first response, which ignores the range. Allow for the data lost in socket buffers.
+		// Allow for data lost in socket buffers: the node aborts its first request when the upstream ignores the range.
 		if got := testfarm.UpstreamBytes(f, d); got > size+12*mib {
 			t.Errorf("upstream sent %d bytes for 6 ranges of a %d-byte blob; want at most 12 MiB extra", got, size)
 		}
@@ -284,7 +285,7 @@ func TestRangeWhenUpstreamIgnoresRanges(t *testing.T) {
 }
 
 // Range requests share a download that is already in progress (P1).
-func TestRangeJoinsActiveDownload(t *testing.T) {
+func TestRangeRequestJoinsDownloadInProgress(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 2})
 		const size = 40 * mib

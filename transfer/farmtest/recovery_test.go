@@ -81,7 +81,7 @@ func TestPullSurvivesMembershipChanges(t *testing.T) {
 	})
 }
 
-func TestTakeoverFromStoppedOwner(t *testing.T) {
+func TestTakeoverWhenOwnerStopsDuringDownload(t *testing.T) {
 	testsize.Heavy(t)
 	testfarm.Test(t, func(t *testing.T) {
 		const size = 24 * mib
@@ -184,7 +184,7 @@ func TestCacheSurvivesDamagedIndex(t *testing.T) {
 			}
 			after := f.Hub.Stats()
 			if after.BlobBytes != before.BlobBytes || after.ManifestGets != before.ManifestGets {
-				t.Errorf("%s index: upstream resent %d bytes and %d manifests; want none", name,
+				t.Errorf("after a restart with %s index, upstream resent %d bytes and %d manifests; want none", name,
 					after.BlobBytes-before.BlobBytes, after.ManifestGets-before.ManifestGets)
 			}
 		}

@@ -36,9 +36,9 @@ func TestRollingDeployAvoidsDuplicatePieces(t *testing.T) {
 					time.Sleep(5 * time.Second) // wait for the swarms to close
 
 					copies := float64(n.Host.Received()-before) / (layers * size)
-					t.Logf("host %d received %.3f copies in %v", i, copies, took)
+					t.Logf("host %d received %.3f times the total layer size in %v", i, copies, took)
 					if copies > 1.05 {
-						t.Errorf("host %d received %.3f copies; want at most 1.05", i, copies)
+						t.Errorf("host %d received %.3f times the total layer size; want at most 1.05 times", i, copies)
 					}
 					testfarm.WantWithin(t, "the pull", took, testfarm.TimeFor(layers*size, rate)*5/4)
 
@@ -62,9 +62,9 @@ func emptyCaches(t *testing.T, f *testfarm.Farm, nodes ...*testfarm.Node) {
 	time.Sleep(time.Minute) // wait for the holders to announce their blobs again
 }
 
-// One canary host pulls a blob before the rest of the farm. The owner still pushes pieces to the remaining hosts,
-// because they outnumber the hosts that have the blob.
-func TestScatterWhenReceiversOutnumberHolders(t *testing.T) {
+// A blob's owner pushes pieces to the hosts that are pulling it if they outnumber the hosts that already have it. This
+// happens, for example, when one canary host has pulled the blob before the rest of the farm.
+func TestOwnerPushesPiecesWhenMostHostsLackBlob(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 4})
 		owner := f.Nodes[0]
@@ -75,7 +75,7 @@ func TestScatterWhenReceiversOutnumberHolders(t *testing.T) {
 		before := owner.Transfer().Scatters
 		testfarm.PullAt(t, testfarm.AppRepo, d, f.Nodes[2:]...)
 		if owner.Transfer().Scatters == before {
-			t.Error("owner made no Scatter calls for 3 receivers; want at least one")
+			t.Error("owner pushed no pieces while 3 hosts pulled the blob; want at least one Scatter RPC")
 		}
 	})
 }

@@ -59,7 +59,7 @@ func TestRateLimitCausesNoFailover(t *testing.T) {
 				minTime := testfarm.TimeFor(total-burst, limit)
 				maxTime := testfarm.TimeFor(total, limit) * 3 / 2
 				if took < minTime || took > maxTime {
-					t.Errorf("the pulls took %v; want %v to %v", took, minTime, maxTime)
+					t.Errorf("rate-limited pulls took %v; want between %v and %v", took, minTime, maxTime)
 				}
 
 				if got := f.Hub.Stats().BlobBytes; got != total {
@@ -67,7 +67,7 @@ func TestRateLimitCausesNoFailover(t *testing.T) {
 				}
 				for _, metric := range []string{"lost_peers", "trial_fetches", "takeover_fetches"} {
 					if got := f.Sum("p2pd_transfer_" + metric + "_total"); got > 0 {
-						t.Errorf("nodes reported %v %s; want 0", got, metric)
+						t.Errorf("nodes reported a total of %v for the %s metric; want 0", got, metric)
 					}
 				}
 			})
@@ -75,7 +75,8 @@ func TestRateLimitCausesNoFailover(t *testing.T) {
 	}
 }
 
-// Receivers that lose power delay the remaining hosts by only a few seconds, and cause no extra downloads (P1, P3).
+// Hosts that lose power during a pull delay the remaining hosts by only a few seconds, and cause no extra upstream
+// downloads (P1, P3).
 func TestPullSurvivesPeerPowerFailure(t *testing.T) {
 	testsize.Heavy(t)
 	testfarm.Test(t, func(t *testing.T) {

@@ -10,7 +10,7 @@ import (
 	"github.com/pullonce/pullonce/test/testfarm"
 )
 
-func TestServedStatsCountRangeBySource(t *testing.T) {
+func TestStatsReportSourceOfRangeResponse(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 3})
 		const size = 20 * mib
@@ -43,7 +43,7 @@ func TestServedStatsCountRangeBySource(t *testing.T) {
 	})
 }
 
-func TestServedStatsCountRepairedResponse(t *testing.T) {
+func TestStatsCountResponseOnceIfBlobIsRepaired(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 1})
 		const size = 6 * mib
@@ -70,7 +70,7 @@ func TestServedStatsCountRepairedResponse(t *testing.T) {
 		})
 		all := s.Disk.Bytes + s.Peer.Bytes + s.Upstream.Bytes
 		if all != size || s.Disk.Requests+s.Peer.Requests+s.Upstream.Requests != 1 {
-			t.Errorf("Served = %+v; want %d bytes in 1 request", s, size)
+			t.Errorf("statistics for served blobs = %+v; want a total of %d bytes in 1 request", s, size)
 		}
 		if s.Disk.Bytes < 2*mib {
 			t.Errorf("served %d bytes from disk; want at least 2 MiB", s.Disk.Bytes)
@@ -81,7 +81,7 @@ func TestServedStatsCountRepairedResponse(t *testing.T) {
 	})
 }
 
-func TestServedStatsCountSmallBlobBySource(t *testing.T) {
+func TestStatsReportSourceOfSmallBlob(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 2})
 		owner, other := f.Nodes[0], f.Nodes[1]

@@ -22,8 +22,9 @@ const (
 	maxBadHostDelay = 15 * time.Second
 )
 
-// Other nodes take over from a slow owner even in a new farm, which has no earlier transfer rates to compare with (P3).
-func TestTakeoverFromSlowOwnerInNewFarm(t *testing.T) {
+// If a blob's owner is slow, another node takes over the download. This works even in a new farm, which has not yet
+// measured its normal transfer rate (P3).
+func TestTakeoverWhenOwnerIsSlowInNewFarm(t *testing.T) {
 	testsize.Heavy(t)
 	t.Parallel()
 	for seed := range testsize.Pick[uint64](3, 100) {
@@ -54,7 +55,7 @@ func TestTakeoverFromSlowOwnerInNewFarm(t *testing.T) {
 
 // A sudden drop in one host's upload rate delays pulls only briefly. Blobs that healthy hosts own are still downloaded
 // only once (P1, P3).
-func TestSlowUploaderHasLimitedImpact(t *testing.T) {
+func TestSlowUploaderDelaysPullsOnlyBriefly(t *testing.T) {
 	testsize.Heavy(t)
 	testfarm.Test(t, func(t *testing.T) {
 		const large, small = 8 * mib, 3 * mib
@@ -86,9 +87,9 @@ func TestSlowUploaderHasLimitedImpact(t *testing.T) {
 	})
 }
 
-// The upstream has a long time to first byte, but is then much faster than the peer that holds the blob. The slow peer
-// must not delay the pull by more than maxDelay (P3).
-func TestSlowHolderWithHighLatencyUpstream(t *testing.T) {
+// A slow peer that has the blob must not delay a pull by more than maxDelay, even if the faster upstream takes several
+// seconds to send its first byte (P3).
+func TestSlowPeerIsBypassedDespiteUpstreamLatency(t *testing.T) {
 	testsize.Heavy(t)
 	t.Parallel()
 	for name, leaves := range map[string]bool{"holder keeps running": false, "holder crashes": true} {
@@ -119,7 +120,7 @@ func TestSlowHolderWithHighLatencyUpstream(t *testing.T) {
 }
 
 // Nodes keep downloading from a slow peer if the upstream hangs or returns errors (P3).
-func TestSlowHolderServesIfUpstreamFails(t *testing.T) {
+func TestSlowPeerIsStillUsedIfUpstreamFails(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 3})
 		holder := f.Nodes[0]
@@ -142,11 +143,11 @@ func TestSlowHolderServesIfUpstreamFails(t *testing.T) {
 	})
 }
 
-func TestFinishedNodeServesLaterPulls(t *testing.T) {
+func TestNodeServesPeersAfterItsOwnPullCompletes(t *testing.T) {
 	testsize.Heavy(t)
 	testfarm.Test(t, func(t *testing.T) {
-		// The first requests are distributed randomly between the two sources, so the blob must be large. A much slower
-		// owner would trigger a failover, which this test must not rely on.
+		// The blob must be large, because nodes choose peers at random for their first requests. The owner must be only
+		// moderately slow, or it would trigger a failover, which this test must not rely on.
 		const size, ownerRate = 48 * mib, 100 * testfarm.Mbit
 		f := testfarm.Start(t, testfarm.Options{Servers: 4})
 		d := testfarm.PutBlob(t, f, 1, size, testfarm.AppRepo)
@@ -170,9 +171,9 @@ func TestFinishedNodeServesLaterPulls(t *testing.T) {
 	})
 }
 
-// An owner is not replaced when the receivers are the bottleneck. Its successor may download a few pieces from the
-// upstream as a trial, but the upstream is no faster (P1).
-func TestSlowReceiversCauseNoTakeover(t *testing.T) {
+// No node takes over a download from the blob's owner if the receivers' own links are the bottleneck. One node may
+// fetch a few pieces from the upstream to test whether that is faster (P1).
+func TestNoTakeoverWhenReceiversAreSlow(t *testing.T) {
 	testsize.Heavy(t)
 	testfarm.Test(t, func(t *testing.T) {
 		const size = 24 * mib
@@ -188,7 +189,7 @@ func TestSlowReceiversCauseNoTakeover(t *testing.T) {
 
 		testfarm.PullAt(t, testfarm.AppRepo, d, f.Others(owner)...)
 		if got := f.Sum("p2pd_transfer_takeover_fetches_total"); got > 0 {
-			t.Errorf("takeovers = %v; want 0", got)
+			t.Errorf("other nodes took over the download from the owner %v times; want 0", got)
 		}
 		if got := testfarm.UpstreamBytes(f, d); got > size*3/2 {
 			t.Errorf("upstream sent %d bytes of a %d-byte blob; want at most 1.5 copies", got, size)
@@ -197,7 +198,7 @@ func TestSlowReceiversCauseNoTakeover(t *testing.T) {
 }
 
 // A farm downloads each layer from a slow upstream only once, and is nearly as fast as a direct pull (P1, P3).
-func TestSlowUpstreamPullMatchesDirectSpeed(t *testing.T) {
+func TestPullFromSlowUpstreamIsAsFastAsDirectPull(t *testing.T) {
 	testsize.Heavy(t)
 	t.Parallel()
 	const count, size, rate = 6, 2 * mib, 4 * testfarm.Mbit
@@ -218,7 +219,7 @@ func TestSlowUpstreamPullMatchesDirectSpeed(t *testing.T) {
 }
 
 // An owner that stops responding during a download delays the pull by only a few seconds (P3).
-func TestTakeoverFromUnresponsiveOwner(t *testing.T) {
+func TestTakeoverWhenOwnerStopsResponding(t *testing.T) {
 	testsize.Heavy(t)
 	t.Parallel()
 	for name, fail := range map[string]func(*testfarm.Farm, *testfarm.Node){
@@ -244,8 +245,8 @@ func TestTakeoverFromUnresponsiveOwner(t *testing.T) {
 	}
 }
 
-// A tenth of the hosts are replaced during a pull. Meanwhile, the upstream pauses at a piece boundary, so that no
-// partial piece is lost when an owner goes down (P1, P3, P13).
+// Replacing a tenth of the hosts during a pull causes almost no extra upstream traffic (P1, P3, P13). The test pauses
+// the upstream at a piece boundary, so that no partly downloaded piece is lost with a host.
 func TestPullSurvivesHostReplacement(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		hosts := testsize.Pick(24, 256)

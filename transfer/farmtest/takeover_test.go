@@ -14,8 +14,8 @@ import (
 	"github.com/pullonce/pullonce/test/testsize"
 )
 
-// A node has kept half of a blob across a restart, but the owner has lost its copy. The farm downloads only the missing
-// half (P1).
+// If any node has kept half of a blob across a restart, the farm downloads only the missing half, even if the blob's
+// owner has lost its own copy (P1).
 func TestPartialBlobOnPeerIsReused(t *testing.T) {
 	t.Parallel()
 	for name, puller := range map[string]int{"owner pulls": 0, "partial holder pulls": 1, "third node pulls": 2} {
@@ -58,9 +58,9 @@ func TestPartialBlobOnPeerIsReused(t *testing.T) {
 	}
 }
 
-// The owner reconnects while its successor is downloading the blob. Only the data that the owner had requested but not
-// yet shared is downloaded twice (P1, P3).
-func TestTakeoverWithReconnectingOwner(t *testing.T) {
+// Little data is downloaded twice if a blob's owner reconnects after another node has taken over the download. Only the
+// data that the owner had requested but not yet shared is downloaded again (P1, P3).
+func TestTakeoverLimitsExtraTrafficIfOwnerReconnects(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		const size = 24 * mib
 		f := testfarm.Start(t, testfarm.Options{Servers: 3, Hub: hub.Config{Rate: 2 * mib}})
@@ -80,9 +80,9 @@ func TestTakeoverWithReconnectingOwner(t *testing.T) {
 	})
 }
 
-// An owner accepts registrations from 32 nodes, which become the parents of nodes that register later. Pulls must
-// complete after half of the parents and the owner crash (P1, P3).
-func TestSwarmSurvivesParentAndRootFailure(t *testing.T) {
+// Nodes that pull the same blob form a tree with the blob's owner at its root. The remaining pulls must complete after
+// the root and half of its 32 children crash (P1, P3).
+func TestPullSurvivesCrashesInDistributionTree(t *testing.T) {
 	testsize.Heavy(t)
 	testfarm.Test(t, func(t *testing.T) {
 		const size, children = 2 * mib, 32
@@ -93,7 +93,7 @@ func TestSwarmSurvivesParentAndRootFailure(t *testing.T) {
 		pause := f.Hub.MustFault(hub.Fault{Kind: hub.Blob, Method: http.MethodGet, Do: hub.HangAt, At: size / 2})
 
 		var survivors []*reader
-		for _, n := range f.Others(owner) { // register sequentially, so that the last nodes are delegated to parents
+		for _, n := range f.Others(owner) { // pull sequentially, so that the first 32 nodes become the root's children
 			client := open(t, n, testfarm.AppRepo, d)
 			client.read(t, size/2)
 			if !slices.Contains(parents, n) {

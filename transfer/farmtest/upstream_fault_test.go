@@ -64,7 +64,7 @@ func TestTruncatedDownloadResumes(t *testing.T) {
 }
 
 // If the upstream does not support range requests, a truncated download restarts from the beginning.
-func TestTruncatedDownloadWithoutRanges(t *testing.T) {
+func TestTruncatedDownloadRestartsWithoutRangeSupport(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 3})
 		const size, at = 8 * mib, 5*mib + 123
@@ -267,7 +267,7 @@ func TestUpstreamTimeoutReturns503(t *testing.T) {
 				requests = append(requests, func() error {
 					r := n.Request(t.Context(), c[0], "library/hang/"+c[1])
 					if r.Status != http.StatusServiceUnavailable || r.Took > 61*time.Second {
-						t.Errorf("%s %s on %s = %d after %v, %v; want 503 within 61s",
+						t.Errorf("request %s %s on node %s = %d after %v (error: %v); want 503 within 61s",
 							c[0], c[1], n.ID(), r.Status, r.Took, r.Err)
 					}
 					return nil
@@ -308,7 +308,8 @@ func TestUpstreamStallDoesNotHangPull(t *testing.T) {
 			before := f.Sum(takeovers)
 			time.Sleep(time.Minute) // not long enough for the owner to time out
 			if got := f.Sum(takeovers) - before; got > 0 {
-				t.Errorf("takeovers = %v; want 0 because the upstream stalls for every node", got)
+				t.Errorf("other nodes took over the download %v times; want 0, as the upstream stalls for every node",
+					got)
 			}
 			return nil
 		}}
@@ -317,7 +318,7 @@ func TestUpstreamStallDoesNotHangPull(t *testing.T) {
 			requests = append(requests, func() error {
 				r := n.Request(t.Context(), http.MethodGet, "library/stall/blobs/"+always.String())
 				if isComplete := r.Err == nil && r.Status == http.StatusOK; isComplete || r.Took > 90*time.Second {
-					t.Errorf("GET on %s = %d, %d bytes, %v after %v; want an error within 90s",
+					t.Errorf("GET stalled blob on %s = %d, %d bytes, error %v after %v; want a failure within 90s",
 						n.ID(), r.Status, r.Size, r.Err, r.Took)
 				}
 				return nil
@@ -328,7 +329,7 @@ func TestUpstreamStallDoesNotHangPull(t *testing.T) {
 }
 
 // While the upstream returns 429, nodes serve cached tags and forward the 429 for other tags, both without waiting.
-func TestUpstreamRateLimitOnManifests(t *testing.T) {
+func TestUpstreamRateLimitDoesNotDelayManifestRequests(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 3, Change: testfarm.TagTTL(1)})
 		i := testfarm.PutImage(t, f, 180, "library/limit", "cached", mib)
@@ -365,7 +366,7 @@ func TestUpstreamRateLimitOnManifests(t *testing.T) {
 }
 
 // A node that starts while the upstream is unreachable serves cached content, and returns 503 for everything else.
-func TestUpstreamOutageAtStartup(t *testing.T) {
+func TestCacheIsServedIfUpstreamIsDownAtStartup(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 2, Change: testfarm.TagTTL(1)})
 		i := testfarm.PutImage(t, f, 190, "library/kept", "latest", 2*mib, 3000)

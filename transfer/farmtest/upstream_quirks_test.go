@@ -24,7 +24,7 @@ import (
 
 // These tests reproduce unusual behaviour that has been observed in real registries.
 
-func TestPullWhenUpstreamRejectsHEAD(t *testing.T) {
+func TestPullSucceedsWhenUpstreamRejectsHEAD(t *testing.T) {
 	testsize.Heavy(t)
 	t.Parallel()
 	for _, status := range []int{
@@ -63,7 +63,7 @@ func TestPullWhenUpstreamRejectsHEAD(t *testing.T) {
 	}
 }
 
-func TestDeniedTagListKeepsRepoPublic(t *testing.T) {
+func TestDeniedTagListDoesNotBlockAnonymousPull(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 2})
 		testfarm.PutImage(t, f, 7010, "library/nolist", "latest", mib)
@@ -96,7 +96,7 @@ func TestReferrersWorkWithoutTagListing(t *testing.T) {
 	})
 }
 
-func TestDeniedTagListKeepsPullAccess(t *testing.T) {
+func TestDeniedTagListDoesNotBlockAuthenticatedPull(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 1, Hub: hub.Config{
 			Basic:   true,
@@ -115,7 +115,7 @@ func TestDeniedTagListKeepsPullAccess(t *testing.T) {
 	})
 }
 
-func TestDeniedLayerKeepsRepoPublic(t *testing.T) {
+func TestDeniedLayerDoesNotBlockOtherImagesInRepo(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 2, Hub: hub.Config{NoRedirect: true}})
 		d := testfarm.PutImage(t, f, 7013, "library/app", "blocked", mib).Layers[0].Digest.String()
@@ -126,7 +126,7 @@ func TestDeniedLayerKeepsRepoPublic(t *testing.T) {
 			testfarm.GetManifest(t, n, "library/app/manifests/blocked")
 			for _, method := range []string{http.MethodGet, http.MethodHead} {
 				if r := n.Request(t.Context(), method, "library/app/blobs/"+d); r.Status != http.StatusForbidden {
-					t.Errorf("%s forbidden layer = %d; want 403", method, r.Status)
+					t.Errorf("%s request for a layer that the upstream forbids = %d; want 403", method, r.Status)
 				}
 			}
 
@@ -137,7 +137,7 @@ func TestDeniedLayerKeepsRepoPublic(t *testing.T) {
 	})
 }
 
-func TestUpstreamLoginPageIsRejected(t *testing.T) {
+func TestUpstreamLoginPageIsNotServedAsContent(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 2, Change: testfarm.TagTTL(1)})
 		known := testfarm.PutImage(t, f, 7020, "library/portal", "known", mib)
@@ -158,7 +158,7 @@ func TestUpstreamLoginPageIsRejected(t *testing.T) {
 				for _, method := range []string{http.MethodGet, http.MethodHead} {
 					r := n.Request(t.Context(), method, "library/portal/"+path, testfarm.AcceptAll...)
 					if r.Status < 400 || strings.Contains(string(r.Body), "<html>") {
-						t.Errorf("%s %s while the upstream sends a login page = %d %.100q; want an error",
+						t.Errorf("request %s %s = %d %.100q while the upstream sends a login page; want an error",
 							method, path, r.Status, r.Body)
 					}
 				}
@@ -178,7 +178,7 @@ func TestUpstreamLoginPageIsRejected(t *testing.T) {
 }
 
 // If Content-Length is wrong or missing, the node uses the digest to determine the blob's actual size.
-func TestWrongSizeInHeaderIsCorrected(t *testing.T) {
+func TestWrongBlobSizeInContentLengthIsCorrected(t *testing.T) {
 	testsize.Heavy(t)
 	t.Parallel()
 	for name, c := range map[string]struct {
@@ -219,7 +219,7 @@ func TestWrongSizeInHeaderIsCorrected(t *testing.T) {
 	}
 }
 
-func TestWrongSizeDoesNotBreakRanges(t *testing.T) {
+func TestWrongBlobSizeDoesNotAffectRangeRequests(t *testing.T) {
 	t.Parallel()
 	const size = 3*mib + 5
 	for name, c := range map[string]struct {
@@ -263,13 +263,13 @@ func TestWrongSizeDoesNotBreakRanges(t *testing.T) {
 						want := fmt.Sprintf("bytes %d-%d/%d", off, off+9, size)
 						if r.Status != http.StatusPartialContent ||
 							r.Header.Get("Content-Range") != want || !bytes.Equal(r.Body, data[off:off+10]) {
-							t.Errorf("GET 10 bytes at offset %d = %d, %q, %q, %v; want 206 with Content-Range %q",
+							t.Errorf("GET at offset %d = %d, range %q, body %q, error %v; want 206 with range %q",
 								off, r.Status, r.Header.Get("Content-Range"), r.Body, r.Err, want)
 						}
 					}
 				}
 
-				// Allow three downloads: one to detect the size conflict, one to measure the blob and one to cache it.
+				// The farm may download the blob three times: to detect the wrong size, to measure it and to cache it.
 				if got := testfarm.UpstreamBytes(f, d); got > 3*(size+7) {
 					t.Errorf("upstream sent %d bytes of a %d-byte blob; want at most 3 copies", got, size)
 				}
@@ -278,7 +278,7 @@ func TestWrongSizeDoesNotBreakRanges(t *testing.T) {
 	}
 }
 
-func TestWrongSizeInManifestIsIgnored(t *testing.T) {
+func TestWrongBlobSizeInManifestIsIgnored(t *testing.T) {
 	t.Parallel()
 	for name, c := range map[string]struct {
 		seed    uint64
@@ -314,7 +314,7 @@ func TestWrongSizeInManifestIsIgnored(t *testing.T) {
 	}
 }
 
-func TestWrongSizeClearsAfterUpstreamRecovers(t *testing.T) {
+func TestWrongBlobSizeIsCorrectedAfterUpstreamRecovers(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 2})
 		// No manifest lists the blob, so its size is known only from Content-Length.
@@ -347,8 +347,9 @@ func TestWrongSizeClearsAfterUpstreamRecovers(t *testing.T) {
 	})
 }
 
-// If the upstream's referrers API is unusable, the node returns the index under the fallback tag, or an empty index.
-func TestReferrersFallBackToTag(t *testing.T) {
+// If the upstream's referrers API is unusable, the node returns the index tagged sha256-<digest>, or an empty index if
+// that tag does not exist.
+func TestReferrersAPIFallsBackToDigestTag(t *testing.T) {
 	t.Parallel()
 	for name, fault := range map[string]hub.Fault{
 		"redirect to a missing page": {Do: hub.Nowhere},
@@ -499,7 +500,7 @@ func TestUpstreamUsesProxyFromEnvironment(t *testing.T) {
 	})
 }
 
-func TestUpstreamCDNErrorRetriesAreLimited(t *testing.T) {
+func TestRetriesAfterCDNErrorAreLimited(t *testing.T) {
 	t.Parallel()
 	for _, nodes := range []int{1, 3} {
 		for _, status := range []int{http.StatusForbidden, http.StatusNotFound, http.StatusGone} {
@@ -546,11 +547,11 @@ func TestUpstreamCDNErrorRetriesAreLimited(t *testing.T) {
 }
 
 // Every response must start before it times out, even if many large downloads compete for a slow upstream.
-func TestSlowUpstreamStartsAllDownloads(t *testing.T) {
+func TestSlowUpstreamDoesNotStarveConcurrentDownloads(t *testing.T) {
 	testsize.Heavy(t)
 	testfarm.Test(t, func(t *testing.T) {
 		const (
-			// At this rate in bytes per second, the downloads would take minutes. Their first pieces take 12s in total.
+			// At this rate (bytes per second), the blobs take minutes to download, but their first pieces only 12s.
 			rate  = 2 * mib
 			blobs = 24
 		)

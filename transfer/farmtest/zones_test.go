@@ -37,7 +37,8 @@ func TestZoneReceivesBlobOnce(t *testing.T) {
 	})
 }
 
-// startTwoZones starts three nodes in each of two zones. changeB may be nil.
+// startTwoZones starts three nodes in each of the zones a and b. If changeB is not nil, it modifies the configuration
+// of the nodes in zone b.
 func startTwoZones(t *testing.T, changeB func(*node.Config)) (f *testfarm.Farm, a, b []*testfarm.Node) {
 	t.Helper()
 	f = testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 5, Change: func(i int, c *node.Config) {
@@ -74,9 +75,9 @@ func TestZoneReceivesOnlyRequestedBlobs(t *testing.T) {
 	})
 }
 
-// Nodes in the owner's zone join a download that another zone's gateway has started, even if the upstream takes so long
-// to respond that the gateway's claim expires (P1).
-func TestZoneJoinsDownloadInOtherZone(t *testing.T) {
+// Nodes share a download that another zone has started, even if the upstream responds so slowly that the other zone's
+// exclusive claim on the download expires (P1).
+func TestZonesShareDownloadInProgress(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		const size = 2 * mib
 		f, a, b := startTwoZones(t, nil)
@@ -94,7 +95,7 @@ func TestZoneJoinsDownloadInOtherZone(t *testing.T) {
 }
 
 // If a zone cannot reach the upstream, it fetches one copy of the blob from the owner in another zone (P3, P11).
-func TestZoneWithoutUpstreamUsesOwner(t *testing.T) {
+func TestZoneWithoutUpstreamAccessPullsFromOtherZone(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		const size = 2 * mib
 		f, a, b := startTwoZones(t, testfarm.WithoutUpstream)

@@ -23,7 +23,7 @@ func tunedConns(maxConns int, perConnection, link float64) int {
 	return tuner.conns
 }
 
-func TestConnTunerSaturatesLink(t *testing.T) {
+func TestConnTunerAddsConnectionsUntilLinkIsSaturated(t *testing.T) {
 	for _, c := range []struct {
 		name                string
 		maxConns            int

@@ -40,7 +40,7 @@ func TestReadQueuePrioritizesClientRequests(t *testing.T) {
 			prefetches = append(prefetches, enqueue(t.Context(), p, "a", false))
 		}
 		if !prefetches[7].admitted || prefetches[8].admitted {
-			t.Errorf("8th and 9th prefetch admitted = %v, %v; want true, false",
+			t.Errorf("8th prefetch admitted = %v, 9th prefetch admitted = %v; want only the first 8 admitted",
 				prefetches[7].admitted, prefetches[8].admitted)
 		}
 
@@ -127,7 +127,7 @@ func TestReadQueueSkipsCancelledDownload(t *testing.T) {
 		cancel()
 		synctest.Wait()
 		if !errors.Is(cancelled.err, context.Canceled) {
-			t.Errorf("await() after cancellation = %v; want context.Canceled", cancelled.err)
+			t.Errorf("waiting for a download slot returned %v after cancellation; want context.Canceled", cancelled.err)
 		}
 
 		running[0].leave()
@@ -150,13 +150,13 @@ func TestReadQueueReservesSlotPerUpstream(t *testing.T) {
 		next := enqueue(t.Context(), p, "c", true)
 		more := enqueue(t.Context(), p, "c", true)
 		if !next.admitted || more.admitted {
-			t.Errorf("with two hung upstreams, downloads from a third admitted = %v, %v; want true, false",
+			t.Errorf("with a full queue, a new upstream's first download admitted = %v, second = %v; want true, false",
 				next.admitted, more.admitted)
 		}
 	})
 }
 
-func TestReadQueueFreesSlotWhileThrottled(t *testing.T) {
+func TestReadQueueFreesSlotOfThrottledDownload(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		p := newReadQueue(4 * bytesPerBlob)
 		var running []*queuedBlob
@@ -169,7 +169,7 @@ func TestReadQueueFreesSlotWhileThrottled(t *testing.T) {
 		p.setThrottled(running[0].slot, true)
 		synctest.Wait()
 		if !next.admitted || other.admitted {
-			t.Errorf("with one download throttled, next two admitted = %v, %v; want true, false",
+			t.Errorf("after throttling a download, first queued download admitted = %v, second = %v; want true, false",
 				next.admitted, other.admitted)
 		}
 
@@ -182,7 +182,7 @@ func TestReadQueueFreesSlotWhileThrottled(t *testing.T) {
 	})
 }
 
-func TestReadQueueAdmitsSmallBlobsSeparately(t *testing.T) {
+func TestReadQueueLetsSmallBlobsBypassLargeBlobs(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		p := newReadQueue(4 * bytesPerBlob)
 		for range 10 {
@@ -198,7 +198,7 @@ func TestReadQueueAdmitsSmallBlobsSeparately(t *testing.T) {
 }
 
 // Downloads pause to free up bandwidth while a client waits for the first piece of another blob from the same upstream.
-func TestReadQueueYieldsToWaitingClient(t *testing.T) {
+func TestReadQueuePausesDownloadsForWaitingClient(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		p := newReadQueue(16 * bytesPerBlob)
 		running := enqueue(t.Context(), p, "a", true)
@@ -217,7 +217,7 @@ func TestReadQueueYieldsToWaitingClient(t *testing.T) {
 		}
 
 		if d := took(running); d != 0 {
-			t.Errorf("yield() paused for %v immediately after another download started; want 0", d)
+			t.Errorf("download paused for %v immediately after another download started; want no pause", d)
 		}
 
 		time.Sleep(2 * slowFirstPiece)
@@ -226,13 +226,13 @@ func TestReadQueueYieldsToWaitingClient(t *testing.T) {
 		c := took(other)
 		d := took(starting)
 		if a != maxYield || b != maxPrefetchPause || c != 0 || d != 0 {
-			t.Errorf("yield() pauses: running %v, prefetch %v, other upstream %v, starting %v; want %v, %v, 0, 0",
+			t.Errorf("running download paused %v, prefetch %v, other upstream %v, new download %v; want %v, %v, 0, 0",
 				a, b, c, d, maxYield, maxPrefetchPause)
 		}
 
 		p.recordPiece(starting.slot)
 		if d := took(running); d != 0 {
-			t.Errorf("yield() paused for %v after the other download received its first piece; want 0", d)
+			t.Errorf("download paused for %v after a newer download received its first piece; want no pause", d)
 		}
 
 		p.leave(running.slot)

@@ -17,7 +17,7 @@ func stalled(root string) Delay { return Delay{Node: root, Stalled: errStalled} 
 func (s *scenario) checkNextHedge(want time.Duration) {
 	s.t.Helper()
 	if s.nextHedge != want {
-		s.t.Fatalf("onHedgeTimeout() = %v; want %v", s.nextHedge, want)
+		s.t.Fatalf("delay until the next hedged request = %v; want %v", s.nextHedge, want)
 	}
 }
 
@@ -68,7 +68,7 @@ func TestSearchHedging(t *testing.T) {
 	}.run(t)
 }
 
-func TestSearchStalledSources(t *testing.T) {
+func TestSearchHandlesStalledSources(t *testing.T) {
 	scenarios{
 		"the source and its root are replaced": func(s *scenario) {
 			s.order = "a b self"
@@ -99,7 +99,7 @@ func TestSearchStalledSources(t *testing.T) {
 	}.run(t)
 }
 
-func TestSearchTrialDownloads(t *testing.T) {
+func TestSearchStartsTrialDownloadWhenSourceIsSlow(t *testing.T) {
 	scenarios{
 		"only the successor of a slow root is added": func(s *scenario) {
 			s.begin().starts("a")

@@ -15,7 +15,7 @@ import (
 	"github.com/pullonce/pullonce/internal/support/sleep"
 )
 
-// A driverTest runs a Searcher in virtual time. It also acts as the Prober.
+// A driverTest runs a Searcher in virtual time. It implements Prober to simulate health checks on peers.
 type driverTest struct {
 	t           *testing.T
 	farm        *testFarm
@@ -54,7 +54,8 @@ func (d *driverTest) check(wantCalls string, wantErr error) {
 	defer cancel()
 	err := d.searcher.Run(ctx, d.req)
 	if got := strings.Join(d.called, " "); got != wantCalls || !errors.Is(err, wantErr) {
-		d.t.Errorf("Run called %q and returned %v; want %q and %v", got, err, wantCalls, wantErr)
+		d.t.Errorf("Run() called nodes %q and returned error %v; want nodes %q and error %v",
+			got, err, wantCalls, wantErr)
 	}
 }
 

@@ -6,7 +6,7 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-func TestSearchStartsSources(t *testing.T) {
+func TestSearchStartsRequestsToSources(t *testing.T) {
 	scenarios{
 		"the first success completes the search": func(s *scenario) {
 			s.begin().starts("a")

@@ -52,7 +52,7 @@ func TestSearchSourceOrder(t *testing.T) {
 	}.run(t)
 }
 
-func TestSearchFallback(t *testing.T) {
+func TestSearchFallsBackToLocalDownload(t *testing.T) {
 	scenarios{
 		"three unresponsive nodes cause a fallback": func(s *scenario) {
 			s.setStatus(Unresponsive, "a", "b", "c")
@@ -104,7 +104,7 @@ func TestSearchFallback(t *testing.T) {
 	}.run(t)
 }
 
-func TestSearchUpstreamOutage(t *testing.T) {
+func TestSearchTriesUnresponsiveOwnerIfUpstreamFails(t *testing.T) {
 	scenarios{
 		"a skipped unresponsive owner is tried": func(s *scenario) {
 			s.setStatus(Unresponsive, "a")

@@ -11,7 +11,7 @@ var errMismatch = fmt.Errorf("%w: %w", oci.ErrUnavailable, &oci.MismatchError{})
 
 func always(error, bool) bool { return true }
 
-func TestSearchSourceErrors(t *testing.T) {
+func TestSearchHandlesErrorsFromSources(t *testing.T) {
 	scenarios{
 		"declined calls do not count as node errors": func(s *scenario) {
 			s.begin().starts("a")
@@ -98,7 +98,7 @@ func TestSearchSourceErrors(t *testing.T) {
 	}.run(t)
 }
 
-func TestSearchRetriesOnSuccessor(t *testing.T) {
+func TestSearchRetriesOnNextNodeInRing(t *testing.T) {
 	scenarios{
 		"only one successor is tried": func(s *scenario) {
 			s.req.SecondTry = always

@@ -153,11 +153,11 @@ func (o outcome) waits() {
 	o.starts()
 }
 
-// with checks the arguments of the first call.
+// with checks that the search passed the given Attempt to the first node that it called.
 func (o outcome) with(want Attempt) {
 	o.s.t.Helper()
 	if got := o.calls[0].attempt; !reflect.DeepEqual(got, want) { //nolint:govet // causes are sentinel errors
-		o.s.t.Fatalf("attempt = %+v; want %+v", got, want)
+		o.s.t.Fatalf("search called the first node with arguments %+v; want %+v", got, want)
 	}
 }
 

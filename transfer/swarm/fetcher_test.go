@@ -66,8 +66,8 @@ func TestFetcherRequestsOnlyVerifiablePieces(t *testing.T) {
 	}
 }
 
-// A stalled peer's pieces are considered unavailable until the peer delivers a piece.
-func TestFetcherStalledPeerRecovers(t *testing.T) {
+// The Fetcher treats a stalled peer's pieces as unavailable until that peer delivers a piece.
+func TestFetcherClearsStallWhenPeerDeliversPiece(t *testing.T) {
 	f := newFetcher(3)
 	f.AddPeer(1, swarm.PeerInfo{}, bitmap(3, 0, 1))
 	requested := f.Next(0, 1)[0].Piece
@@ -75,19 +75,20 @@ func TestFetcherStalledPeerRecovers(t *testing.T) {
 	f.MarkStalled()
 	f.AddPeer(2, swarm.PeerInfo{}, bitmap(3, 2))
 	if f.Held(0) || f.Held(1) || !f.Held(2) {
-		t.Errorf("Held(0), Held(1), Held(2) = %v, %v, %v; want false, false, true", f.Held(0), f.Held(1), f.Held(2))
+		t.Errorf("stalled peer's pieces available = %v, %v, new peer's piece available = %v; want false, false, true",
+			f.Held(0), f.Held(1), f.Held(2))
 	}
 	if got := f.Cancels(); len(got) != 0 {
-		t.Errorf("Cancels() = %v; want none", got)
+		t.Errorf("cancelled requests after the peer stalled = %v; want none", got)
 	}
 
 	f.Received(1, requested, ms)
 	if !f.Held(1 - requested) {
-		t.Error("Held() = false after the stalled peer delivered a piece; want true")
+		t.Error("stalled peer's second piece is unavailable after it delivered the first; want it available")
 	}
 }
 
-func TestNeighboursForScalesWithPieceCount(t *testing.T) {
+func TestNeighbourCountGrowsWithPieceCount(t *testing.T) {
 	for count, want := range map[int]int{1: 3, 16: 8, 10_000: 24} {
 		if got := swarm.NeighboursFor(count); got != want {
 			t.Errorf("NeighboursFor(%d) = %d; want %d", count, got, want)
@@ -108,7 +109,7 @@ func TestFetcherRequestsRarestPieceFirst(t *testing.T) {
 
 // Pieces that a client is waiting for are requested first, but only two at a time. The remaining requests are for the
 // rarest pieces.
-func TestFetcherPrioritizesWantedPieces(t *testing.T) {
+func TestFetcherPrioritizesPiecesThatClientAwaits(t *testing.T) {
 	f := newFetcher(64)
 	f.AddPeer(1, swarm.PeerInfo{}, piece.FullBitmap(64))
 	f.AddPeer(2, swarm.PeerInfo{}, piece.FullBitmap(64))
@@ -194,7 +195,7 @@ func TestFetcherHedgesOverdueRequest(t *testing.T) {
 	f.Haves(now + 15*ms)
 	at, ok := f.NextWake(now + 15*ms)
 	if !ok || at < now+20*ms || at > now+60*ms {
-		t.Fatalf("NextWake() = %v; want 20ms to 60ms after %v", at, now)
+		t.Fatalf("next wakeup is scheduled at %v; want 20ms to 60ms after the request at %v", at, now)
 	}
 
 	second := f.Next(at, 8)
@@ -207,7 +208,7 @@ func TestFetcherHedgesOverdueRequest(t *testing.T) {
 		t.Error("Received() = false for a new piece; want true")
 	}
 	if got := f.Cancels(); len(got) != 1 || got[0].Peer != orig.Peer || got[0].Piece != orig.Piece {
-		t.Errorf("Cancels() = %v; want [%v]", got, orig)
+		t.Errorf("cancelled requests = %v; want only the original request %v", got, orig)
 	}
 
 	if f.Received(orig.Peer, orig.Piece, at+6*ms) {
@@ -231,11 +232,11 @@ func TestFetcherHedgesStalledRequest(t *testing.T) {
 		t.Fatalf("Next() after the transfer stalled = %v; want one request to peer 2", got)
 	}
 	if got := f.Cancels(); len(got) != 0 {
-		t.Errorf("Cancels() = %v; want none", got)
+		t.Errorf("cancelled requests = %v; want none, so that the stalled request can still complete", got)
 	}
 }
 
-func TestFetcherSetSlackExtendsTimeout(t *testing.T) {
+func TestFetcherSetSlackExtendsRequestTimeout(t *testing.T) {
 	const slack = 10 * time.Second
 	f := newFetcher(1)
 	f.SetSlack(slack)
@@ -268,18 +269,18 @@ func TestFetcherBlocksPeerAfterCorruptPiece(t *testing.T) {
 	}
 }
 
-func TestFetcherDoesNotRequestExpectedPiece(t *testing.T) {
+func TestFetcherDoesNotRequestPieceAlreadyInTransit(t *testing.T) {
 	f := newFetcher(2)
 	f.AddPeer(1, swarm.PeerInfo{}, piece.FullBitmap(2))
 	if !f.Expect(0, 0) || f.Expect(0, 0) {
-		t.Fatal("two Expect() calls for the same piece returned unexpected results; want true, then false")
+		t.Fatal("calling Expect() twice for the same piece did not return true and then false")
 	}
 
 	if got, want := pieces(f.Next(0, 8)), []int{1}; !slices.Equal(got, want) {
 		t.Errorf("Next() requested pieces %v; want %v", got, want)
 	}
 	if got := f.Outstanding(); got != 2 {
-		t.Errorf("Outstanding() = %d; want 2", got)
+		t.Errorf("outstanding pieces = %d; want 2 (one requested and one arriving without a request)", got)
 	}
 
 	f.Unexpect(0)
@@ -306,7 +307,7 @@ func TestFetcherUsesSeederAsLastResort(t *testing.T) {
 }
 
 // If a client is waiting for a piece that only a seeding peer has, the Fetcher requests it after SeederDelay.
-func TestFetcherRequestsWantedPieceFromSeeder(t *testing.T) {
+func TestFetcherRequestsUrgentPieceFromSeederAfterDelay(t *testing.T) {
 	f := newFetcher(64)
 	f.AddPeer(1, swarm.PeerInfo{Seeding: true}, piece.FullBitmap(64))
 	f.AddPeer(2, swarm.PeerInfo{}, bitmap(64, 1, 2, 3))
@@ -347,34 +348,34 @@ func TestFetcherAnnouncesEachPieceOnce(t *testing.T) {
 
 	f.Stored(1, 0)
 	if got := f.Haves(0); len(got) != 0 {
-		t.Errorf("Haves(0) = %v; want no announcements because every peer has the piece", got)
+		t.Errorf("piece announcements = %v; want none because every peer already has the piece", got)
 	}
 
 	f.Stored(2, ms)
 	if got := f.TakeHaves(1); !slices.Equal(got, []uint32{2}) {
-		t.Errorf("TakeHaves(1) = %v; want [2] because the peer already has piece 1", got)
+		t.Errorf("pieces to announce to peer 1 = %v; want [2] because the peer already has piece 1", got)
 	}
 	if got := f.Haves(5 * ms); len(got) != 0 {
-		t.Errorf("Haves(5ms) = %v; want no announcements", got)
+		t.Errorf("piece announcements = %v; want none because all new pieces were already announced", got)
 	}
 
 	f.Stored(0, 6*ms)
 	got := f.Haves(6 * ms)
 	if len(got) != 4 {
-		t.Fatalf("Haves() after storing a rare piece = %v; want announcements to the 4 peers that lack it", got)
+		t.Fatalf("announcements after storing a rare piece = %v; want one for each of the 4 peers that lack it", got)
 	}
 	for _, b := range got {
 		if b.Peer == 1 || !slices.Equal(b.Pieces, []uint32{0}) {
-			t.Errorf("Haves() returned batch %v; want piece 0 announced to a peer other than 1", b)
+			t.Errorf("announcement = %v; want piece 0 announced to a peer other than peer 1", b)
 		}
 	}
 
 	if again := f.Haves(time.Second); len(again) != 0 {
-		t.Errorf("repeated Haves() = %v; want no announcements", again)
+		t.Errorf("piece announcements on the second call = %v; want none", again)
 	}
 }
 
-func TestFetcherNeedsPeersIsRateLimited(t *testing.T) {
+func TestFetcherRateLimitsRequestsForMorePeers(t *testing.T) {
 	f := newFetcher(8)
 	f.AddPeer(1, swarm.PeerInfo{}, nil)
 
@@ -435,7 +436,7 @@ func TestFetcherHedgesRequestToDegradedPeer(t *testing.T) {
 	}
 }
 
-func TestFetcherDegradedPeerCannotUseAllSlots(t *testing.T) {
+func TestFetcherKeepsRequestSlotsForHealthyPeers(t *testing.T) {
 	const count = 40
 	const slow, healthy = 1, 2
 	f := newFetcher(count)

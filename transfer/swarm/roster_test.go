@@ -117,7 +117,7 @@ func TestRosterReportsMissingPieces(t *testing.T) {
 	}
 }
 
-func TestRosterLeaveRequeuesLostPieces(t *testing.T) {
+func TestRosterRequeuesPiecesLostWhenPeerLeaves(t *testing.T) {
 	r := newRoster()
 	r.Join(1, true, nil, 8)
 	s := r.Seeder()
@@ -130,17 +130,17 @@ func TestRosterLeaveRequeuesLostPieces(t *testing.T) {
 
 	r.Join(2, true, nil, 8)
 	if got := s.Next(ms, 8); len(got) != 0 {
-		t.Fatalf("Next() before Leave(1) = %v; want no transfers", got)
+		t.Fatalf("scheduled transfers while peer 1 still has the piece = %v; want none", got)
 	}
 
 	r.Leave(1)
 	if got := s.Next(2*ms, 8); len(got) != 1 || got[0] != (swarm.Scatter{Peer: 2, Piece: 0}) {
-		t.Errorf("Next() = %v; want piece 0 sent to peer 2", got)
+		t.Errorf("scheduled transfers after peer 1 left = %v; want piece 0 sent to peer 2", got)
 	}
 }
 
 // The roster tracks the nodes that hold the complete blob and offers them as neighbours to every new member.
-func TestRosterOffersHoldersToNewMembers(t *testing.T) {
+func TestRosterOffersPeersWithWholeBlobToNewMembers(t *testing.T) {
 	r := newRoster()
 	r.Join(1, true, piece.FullBitmap(64), 8)
 	for p := swarm.Peer(2); p < 100; p++ {
@@ -176,11 +176,12 @@ func TestRosterPrefersExistingConnections(t *testing.T) {
 	with := run(func(a, b swarm.Peer) bool { return a%4 == b%4 })
 	without := run(nil)
 	if float64(with) < 1.4*float64(without) {
-		t.Errorf("reused %d connections with Connected set and %d without; want a ratio of at least 1.4", with, without)
+		t.Errorf("roster reused %d connections when told about them and %d otherwise; want at least 1.4 times as many",
+			with, without)
 	}
 }
 
-func TestRosterRandomJoinsAndLeaves(t *testing.T) {
+func TestRosterTracksMembersAcrossRandomJoinsAndLeaves(t *testing.T) {
 	for seed := range uint64(20) {
 		rng := seeded(seed)
 		r := newRoster()

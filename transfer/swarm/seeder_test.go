@@ -35,7 +35,7 @@ func TestSeederSendsEachPieceOnce(t *testing.T) {
 				sent[p.Piece]++
 				pending = append(pending, p)
 				if sent[p.Piece] > 1 {
-					t.Fatalf("%d hosts: piece %d was sent twice; want once", hosts, p.Piece)
+					t.Fatalf("with %d hosts, piece %d was sent twice; want once", hosts, p.Piece)
 				}
 			}
 
@@ -45,12 +45,12 @@ func TestSeederSendsEachPieceOnce(t *testing.T) {
 				pending = slices.Delete(pending, k, k+1)
 			}
 			if now > time.Minute {
-				t.Fatalf("%d hosts: Done() = false after one minute; want true", hosts)
+				t.Fatalf("with %d hosts, seeding is still incomplete after one minute; want it complete", hosts)
 			}
 		}
 
 		if len(sent) != 200 {
-			t.Errorf("%d hosts: sent %d pieces; want 200", hosts, len(sent))
+			t.Errorf("with %d hosts, the seeder sent %d pieces; want 200", hosts, len(sent))
 		}
 	}
 }
@@ -139,11 +139,11 @@ func TestSeederResendsStalledPieceToOtherPeer(t *testing.T) {
 		t.Errorf("Next() = %v after transfer %v stalled; want one transfer to the other peer", next, first)
 	}
 	if got := s.Overdue(); len(got) != 1 || got[0] != first {
-		t.Errorf("Overdue() = %v; want [%v]", got, first)
+		t.Errorf("timed-out transfers = %v; want only %v", got, first)
 	}
 }
 
-func TestSeederSetSlackExtendsTimeout(t *testing.T) {
+func TestSeederSetSlackExtendsTransferTimeout(t *testing.T) {
 	s := newSeeder(1, 1, 2)
 	s.Add(0)
 	s.Next(0, 8)
@@ -160,7 +160,7 @@ func TestSeederSetSlackExtendsTimeout(t *testing.T) {
 
 // Transfers do not time out while every peer is receiving a piece. The sender's own link may be the bottleneck, in
 // which case restarting the transfers would prevent them from ever completing.
-func TestSeederNoTimeoutWhenAllPeersBusy(t *testing.T) {
+func TestSeederDoesNotTimeOutWhileAllPeersAreReceiving(t *testing.T) {
 	s := newSeeder(2, 1, 2)
 	s.Add(0)
 	s.Add(1)
@@ -175,7 +175,7 @@ func TestSeederNoTimeoutWhenAllPeersBusy(t *testing.T) {
 }
 
 // While unsent pieces remain, the Seeder serves a piece a second time only if the requester has no other source.
-func TestSeederAdmitPrefersUnsentPieces(t *testing.T) {
+func TestSeederPrefersRequestsForUnsentPieces(t *testing.T) {
 	s := newSeeder(3, 1, 2)
 	for i := range 3 {
 		s.Add(i)

@@ -9,7 +9,7 @@ import (
 
 // When all upload slots are in use, requests are rejected instead of queued (P4). The last slot is reserved for urgent
 // requests.
-func TestUploadsRejectsRequestsWhenFull(t *testing.T) {
+func TestUploadIsRejectedWhenAllSlotsAreInUse(t *testing.T) {
 	u := swarm.NewUploads(8)
 	for p := range swarm.Peer(7) {
 		if !u.Admit(p, false, 0) {
@@ -21,20 +21,20 @@ func TestUploadsRejectsRequestsWhenFull(t *testing.T) {
 		t.Error("Admit() = true for a non-urgent request with only the reserved slot free; want false")
 	}
 	if !u.Admit(8, true, 0) || u.Admit(9, true, 0) {
-		t.Error("Admit() with one free slot did not accept only the first of two urgent requests")
+		t.Error("wrong result for two urgent requests with one free slot; want the first admitted, the second rejected")
 	}
 	if got := u.Load(); got != 8 {
-		t.Errorf("Load() = %d; want 8", got)
+		t.Errorf("upload slots in use = %d; want 8", got)
 	}
 
 	u.Done(3)
 	u.Done(3)
 	if got := u.Load(); got != 7 {
-		t.Errorf("Load() = %d after releasing the same slot twice; want 7", got)
+		t.Errorf("upload slots in use = %d after releasing the same slot twice; want 7", got)
 	}
 }
 
-func TestUploadsLimitsSlotsPerPeer(t *testing.T) {
+func TestUploadSlotsAreLimitedPerPeer(t *testing.T) {
 	u := swarm.NewUploads(9)
 	admitted := func(p swarm.Peer, requests int, now time.Duration) int {
 		n := 0
@@ -71,9 +71,9 @@ func TestUploadsLimitsSlotsPerPeer(t *testing.T) {
 }
 
 // If there is only one upload slot, it is not reserved for urgent requests.
-func TestUploadsSingleSlotIsNotReserved(t *testing.T) {
+func TestUploadSlotIsNotReservedIfOnlyOneExists(t *testing.T) {
 	u := swarm.NewUploads(1)
 	if !u.Admit(1, false, 0) || u.Admit(2, true, 0) {
-		t.Error("Admit() with a single slot did not accept only the first of two requests")
+		t.Error("wrong result for two requests with a single slot; want the first admitted, the second rejected")
 	}
 }

@@ -8,9 +8,9 @@ import (
 	"github.com/pullonce/pullonce/internal/farm/timing"
 )
 
-// If two nodes claim a download simultaneously, exactly one wins. A node that has pieces takes precedence, and ties go
-// to the lower ID (P1).
-func TestClaimConflictHasOneWinner(t *testing.T) {
+// If two nodes simultaneously claim the right to download a blob, exactly one wins. A node that already has part of the
+// blob takes precedence, and ties go to the lower node ID (P1).
+func TestDownloadClaimConflictHasOneWinner(t *testing.T) {
 	for withPieces, want := range map[string]string{"": "a", "a": "a", "b": "b"} {
 		d := digestOf("rivals")
 		for self, other := range map[string]string{"a": "b", "b": "a"} {
@@ -18,14 +18,14 @@ func TestClaimConflictHasOneWinner(t *testing.T) {
 			_, began := c.begin(d, self == withPieces)
 			c.compare(d, other, &nodeClaim{node: other, hasPieces: other == withPieces})
 			if granted := c.start(d, began, nil, false) == ""; granted != (self == want) {
-				t.Errorf("with pieces on node %q, claim by %s granted = %t; want node %s to win",
+				t.Errorf("when node %q has part of the blob, node %s may download = %t; want only node %s to download",
 					withPieces, self, granted, want)
 			}
 		}
 	}
 }
 
-func TestClaimIgnoresInapplicableConflicts(t *testing.T) {
+func TestDownloadClaimIgnoresIrrelevantPeerClaims(t *testing.T) {
 	d := digestOf("rivals")
 	for name, start := range map[string]func(c *claims, began uint64) string{
 		"peer is excluded": func(c *claims, began uint64) string {
@@ -41,48 +41,48 @@ func TestClaimIgnoresInapplicableConflicts(t *testing.T) {
 		_, began := c.begin(d, false)
 		c.compare(d, "a", &nodeClaim{node: "a"})
 		if rival := start(c, began); rival != "" {
-			t.Errorf("%s: start() = %q; want no competing node", name, rival)
+			t.Errorf("%s: node %q won the right to download; want the local node to win", name, rival)
 		}
 	}
 }
 
-// Once a download has started, its claim takes precedence over later claims until the download fails (P1).
-func TestClaimIsHeldUntilDownloadFails(t *testing.T) {
+// Once a node has started to download a blob, no other node can claim that download unless it fails (P1).
+func TestDownloadClaimIsHeldUntilDownloadFails(t *testing.T) {
 	c := newClaims("b")
 	d := digestOf("begun")
 	_, began := c.begin(d, false)
 	c.start(d, began, nil, false)
 	if reading, _, _ := c.compare(d, "a", &nodeClaim{node: "a", hasPieces: true}); !reading {
-		t.Error("compare() during the download returned reading = false; want true")
+		t.Error("competing peer was told that no download is running; want the running download reported")
 	}
 
 	c.release(d, false)
 	if reading, pending, _ := c.compare(d, "a", nil); reading || pending != nil {
-		t.Errorf("compare() after the download failed = %t, %v; want false, nil", reading, pending)
+		t.Errorf("after the download failed: downloading = %t, pending claim = %v; want false, nil", reading, pending)
 	}
 }
 
-func TestClaimExpires(t *testing.T) {
+func TestDownloadClaimExpires(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newClaims("b")
 		d := digestOf("expires")
 		_, began := c.begin(d, false)
 		c.compare(d, "a", &nodeClaim{node: "a"})
 		if rival := c.start(d, began, nil, false); rival != "a" {
-			t.Errorf("start() = %q; want node a, which has the lower ID", rival)
+			t.Errorf("node %q won the right to download; want node a, which has the lower ID", rival)
 		}
 
 		time.Sleep(timing.HintTTL + time.Second)
 		if rival := c.start(d, began, nil, false); rival != "" {
-			t.Errorf("start() after %v = %q; want no competing node", timing.HintTTL, rival)
+			t.Errorf("after %v, node %q still has the right to download; want its claim expired", timing.HintTTL, rival)
 		}
 
 		c.release(d, true)
 		if !c.isReading(d) {
-			t.Error("isReading() = false immediately after a successful download; want true")
+			t.Error("claim was removed immediately after a successful download; want it kept until it expires")
 		}
 
-		// The first peer claim is already gone, so add another for expire to remove.
+		// Add a new claim from a peer, so that expire has both a local and a remote claim to remove.
 		c.compare(digestOf("other"), "a", &nodeClaim{node: "a"})
 		time.Sleep(timing.HintTTL + time.Second)
 		if c.expire(); c.isReading(d) || len(c.local) > 0 || len(c.remote) > 0 {

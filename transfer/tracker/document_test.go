@@ -14,7 +14,7 @@ import (
 	trackerpb "github.com/pullonce/pullonce/proto/tracker"
 )
 
-func TestDocumentRejectsMalformedRequest(t *testing.T) {
+func TestDocumentRPCRejectsMalformedRequest(t *testing.T) {
 	s := &service{}
 	for name, q := range map[string]*trackerpb.DocumentRequest{
 		"path traversal":       {Upstream: oci.DockerHub, Repository: "library/../../token"},
@@ -52,7 +52,7 @@ func TestResponseEncodingRoundTrip(t *testing.T) {
 	}
 
 	if got, err := decodeResponse("a", encodeResponse(want)); err != nil || !reflect.DeepEqual(got, want) {
-		t.Errorf("decodeResponse = %+v, %v; want %+v", got, err, want)
+		t.Errorf("response after encoding and decoding = %+v, %v; want %+v", got, err, want)
 	}
 }
 

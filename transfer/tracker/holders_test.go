@@ -23,7 +23,8 @@ func ringOf(ids ...string) *ring.View {
 	return ring.NewBuilder(64).Update(members)
 }
 
-// newTestHolders returns a holders table for node "a" that treats the given nodes as having left the farm.
+// newTestHolders returns an empty table in which node "a" records which nodes hold each blob. The nodes in gone are
+// treated as having left the farm.
 func newTestHolders(gone ...string) *holders {
 	return newHolders(member.Member{ID: "a"}, func(id string) bool { return slices.Contains(gone, id) })
 }
@@ -37,7 +38,7 @@ func wantHolders(t *testing.T, h *holders, d oci.Digest, want ...string) {
 	}
 }
 
-func TestHoldersFullAnnouncementReplacesState(t *testing.T) {
+func TestHolderTableReplacesEntriesOnFullAnnouncement(t *testing.T) {
 	h := newTestHolders()
 	view := ringOf("a", "b")
 	gone := digestOf("gone")
@@ -49,7 +50,7 @@ func TestHoldersFullAnnouncementReplacesState(t *testing.T) {
 		announcement{node: "b", first: true, last: true, whole: []oci.Digest{gone, kept}, partial: []oci.Digest{part}})
 	wantHolders(t, h, gone, "b")
 	if len(h.withPartial(part)) == 0 {
-		t.Error("withPartial() is empty after a partial blob was announced; want node b")
+		t.Error("no node is recorded for a partial blob that node b announced; want node b")
 	}
 
 	h.applyAnnouncement(view, announcement{node: "b", first: true, whole: []oci.Digest{kept}})
@@ -59,22 +60,23 @@ func TestHoldersFullAnnouncementReplacesState(t *testing.T) {
 	wantHolders(t, h, kept, "b")
 	wantHolders(t, h, late, "b")
 	if len(h.withPartial(part)) > 0 {
-		t.Error("withPartial() lists a node after its full announcement omitted the blob; want none")
+		t.Error("partial blob is still recorded after the node's full announcement omitted it; want it removed")
 	}
 
 	h.applyAnnouncement(view, announcement{node: "b", dropped: []oci.Digest{kept}})
 	wantHolders(t, h, kept)
 }
 
-// An owner must query members that have not yet announced their blobs for its current version of the ring (P1).
-func TestHoldersTrackUnannouncedMembers(t *testing.T) {
+// A node tracks which members have not yet announced their blobs for the current hash ring, because it must query these
+// members directly to locate a blob (P1).
+func TestHolderTableTracksMissingAnnouncements(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		h := newTestHolders()
 		view := ringOf("a", "b", "c")
 		others := []member.Member{{ID: "b"}, {ID: "c"}}
 		check := func(when string, ringsDiffer bool, want ...string) {
 			if got := h.unannounced(others, view, ringsDiffer); !slices.Equal(got, want) {
-				t.Errorf("%s: unannounced() = %q; want %q", when, got, want)
+				t.Errorf("%s: members that have not announced their blobs = %q; want %q", when, got, want)
 			}
 		}
 
@@ -104,7 +106,7 @@ func TestHoldersTrackUnannouncedMembers(t *testing.T) {
 	})
 }
 
-func TestHoldersPruneDepartedAndRestarted(t *testing.T) {
+func TestHolderTablePrunesDepartedAndRestartedNodes(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		h := newTestHolders("left")
 		d := digestOf("blob")
@@ -120,13 +122,15 @@ func TestHoldersPruneDepartedAndRestarted(t *testing.T) {
 			return neverRestarted(id)
 		})
 		if got := h.byDigest[d]; !slices.Equal(got, []string{"stays"}) || len(h.byNode) != 1 {
-			t.Errorf("after prune, holders = %q with %d inventories; want [stays] with 1", got, len(h.byNode))
+			t.Errorf("after pruning, the blob's holders are %q and %d nodes are tracked; want [stays] and 1 node",
+				got, len(h.byNode))
 		}
 	})
 }
 
-// After a ring change, a node keeps its records for blobs that other nodes own until the ring is stable.
-func TestHoldersPruneUnownedBlobs(t *testing.T) {
+// After the hash ring changes, a node keeps tracking blobs that other nodes now own. It removes these records once the
+// ring is stable.
+func TestHolderTablePrunesBlobsOwnedByOtherNodes(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const blobs = 60
 		h := newTestHolders()
@@ -152,13 +156,13 @@ func TestHoldersPruneUnownedBlobs(t *testing.T) {
 		for i := range blobs {
 			d := digestOf(i)
 			if _, known := h.byDigest[d]; known != (now.Owner(d) == "a") {
-				t.Errorf("blob owned by %s is tracked = %t; want true only for node a", now.Owner(d), known)
+				t.Errorf("blob owned by node %s: tracked = %t; want only node a's blobs tracked", now.Owner(d), known)
 			}
 		}
 	})
 }
 
-func TestHoldersLimitAndExpirePartialBlobs(t *testing.T) {
+func TestHolderTableLimitsAndExpiresPartialBlobs(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		h := newTestHolders()
 		for i := range 2 * maxAnnounced {
@@ -176,8 +180,8 @@ func TestHoldersLimitAndExpirePartialBlobs(t *testing.T) {
 	})
 }
 
-// If the last two live holders both ask to evict a blob, only the first is allowed to do so (P1).
-func TestHoldersReleaseKeepsLastCopy(t *testing.T) {
+// If the last two live nodes that have a blob both ask to evict it, only the first is allowed to do so (P1).
+func TestHolderTablePreventsEvictionOfLastCopy(t *testing.T) {
 	h := newTestHolders("gone")
 	d := digestOf("last copies")
 	for _, id := range []string{"b", "c", "gone"} {
@@ -186,6 +190,6 @@ func TestHoldersReleaseKeepsLastCopy(t *testing.T) {
 	wantHolders(t, h, d, "b", "c")
 
 	if first, second := h.release(d, "b", false), h.release(d, "c", false); !first || second {
-		t.Errorf("release(b), release(c) = %t, %t; want true, false", first, second)
+		t.Errorf("node b may evict the blob = %t, then node c may evict it = %t; want true, then false", first, second)
 	}
 }

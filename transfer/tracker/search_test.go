@@ -33,7 +33,8 @@ type source struct {
 
 type sources = map[string]source
 
-// A fixedRing lists members in ownership order, which is the same for every key. The last member runs the search.
+// A fixedRing is a fake hash ring whose members have the same failover order for every key. The last member is the
+// local node.
 type fixedRing []member.Member
 
 func (s fixedRing) View() *ring.View        { return ring.NewBuilder(64).Update(s) }
@@ -102,7 +103,7 @@ func startNodes(t *testing.T, nodes sources) (members fixedRing, self *peers.Net
 	return members, self
 }
 
-func TestRunSearchSourceOrder(t *testing.T) {
+func TestRunSearchQueriesNodesInFailoverOrder(t *testing.T) {
 	frozen := source{offline: true, delay: time.Hour}
 	noEgress := source{err: oci.ErrUnavailable}
 	timesOut := source{delay: 10 * time.Second, err: oci.ErrUnavailable}
@@ -188,7 +189,8 @@ func TestRunSearchSourceOrder(t *testing.T) {
 					HedgeDelay: row.hedgeDelay,
 				})
 				if got := strings.Join(queried, " "); got != row.want || !errors.Is(err, row.err) {
-					t.Errorf("RunSearch() queried %q and returned %v; want %q and %v", got, err, row.want, row.err)
+					t.Errorf("RunSearch() queried nodes %q with error %v; want nodes %q, error %v",
+						got, err, row.want, row.err)
 				}
 			})
 		})

@@ -26,7 +26,8 @@ func upstreamManifests(f *testfarm.Farm) int64 {
 	return s.ManifestGets + s.ManifestHeads
 }
 
-// A node that becomes an owner by joining the farm fetches cached manifests from its peers, not from the upstream.
+// When a new node joins and becomes the owner of a repository, it fetches manifests that are already cached from its
+// peers, not from the upstream.
 func TestManifestFetchedFromPeerAfterJoin(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		const count = 40 // the new node will own about a quarter of the manifests
@@ -87,7 +88,7 @@ func TestManifestFetchedFromPeerAfterDataLoss(t *testing.T) {
 
 // Before serving a cached manifest from a different repository, a node checks with the upstream that the manifest also
 // exists in that repository.
-func TestManifestIsCheckedPerRepository(t *testing.T) {
+func TestManifestExistenceIsCheckedPerRepository(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 3})
 		i := testfarm.PutImage(t, f, 855, "library/with", "latest", 3000)
@@ -124,7 +125,7 @@ func TestManifestIsCheckedPerRepository(t *testing.T) {
 	})
 }
 
-func TestPullFromPeerWithOwnersAndUpstreamDown(t *testing.T) {
+func TestPullUsesPeerWhenOwnersAndUpstreamAreDown(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 6, Change: testfarm.TagTTL(1)})
 		i := testfarm.PutImage(t, f, 860, "library/left", "latest", 2*mib, 3000)

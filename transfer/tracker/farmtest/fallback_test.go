@@ -41,7 +41,8 @@ func TestFallbackIsLimitedDuringOutage(t *testing.T) {
 					requests = append(requests, func() error {
 						r := n.Request(t.Context(), c[0], "library/stampede/"+c[1])
 						if r.Status != http.StatusServiceUnavailable {
-							return fmt.Errorf("%s %s on %s = %d %s; want 503", c[0], c[1], n.ID(), r.Status, r.Body)
+							return fmt.Errorf("request %s %s on node %s = %d %s; want 503",
+								c[0], c[1], n.ID(), r.Status, r.Body)
 						}
 						return nil
 					})
@@ -51,7 +52,7 @@ func TestFallbackIsLimitedDuringOutage(t *testing.T) {
 
 				for _, n := range f.Nodes {
 					if got, limit := n.Transfer().Fallbacks, int64(4+took/time.Second); got > limit {
-						t.Errorf("%s %s: node %s fell back to the upstream %d times in %v; want at most %d",
+						t.Errorf("for request %s %s, node %s fell back to the upstream %d times in %v; want at most %d",
 							c[0], c[1], n.ID(), got, took, limit)
 					}
 				}
@@ -142,7 +143,7 @@ func TestFallbackWhenNoPeerReachesUpstream(t *testing.T) {
 }
 
 // A node whose only peer has stopped contacts the upstream only if fallback is enabled.
-func TestFallbackOnIsolatedNode(t *testing.T) {
+func TestFallbackSettingIsHonoredOnIsolatedNode(t *testing.T) {
 	t.Parallel()
 	for name, allowFallback := range map[string]bool{"fallback enabled": true, "fallback disabled": false} {
 		t.Run(name, func(t *testing.T) {
@@ -181,7 +182,7 @@ func TestFallbackOnIsolatedNode(t *testing.T) {
 
 				requests := survivor.MustStatus().Upstream.Requests - before
 				if allowFallback != (requests > 0) || allowFallback != (survivor.Transfer().Fallbacks > 0) {
-					t.Errorf("isolated node counted %d upstream requests and %d fallbacks; want nonzero counts = %v",
+					t.Errorf("isolated node made %d upstream requests and %d fallbacks; want upstream contacted = %v",
 						requests, survivor.Transfer().Fallbacks, allowFallback)
 				}
 			})

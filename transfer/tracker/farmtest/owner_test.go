@@ -27,8 +27,8 @@ func trackerLocate(t *testing.T, from *attacker.Attacker, to *attacker.Target, d
 	return reply
 }
 
-// Once the ring is stable, an owner knows which nodes hold its blobs and need not query its peers about a new blob
-// (P14). The only peer is disconnected, so a query would delay the response until it timed out.
+// Once the hash ring is stable, a blob's owner downloads a new blob without first asking its peers for it (P14). The
+// test disconnects the only peer, so that any such query would delay the response.
 func TestOwnerSkipsPeerQueriesOnStableRing(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 1})
@@ -49,7 +49,7 @@ func TestOwnerSkipsPeerQueriesOnStableRing(t *testing.T) {
 
 // A node announces its blobs again when their owner restarts or fails over. Large farms rely on these announcements,
 // because an owner cannot query every member (P1).
-func TestOwnerLearnsHoldersOnRestartOrFailover(t *testing.T) {
+func TestBlobsAreReannouncedAfterOwnerRestartOrFailover(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 2})
 		d := testfarm.PutBlob(t, f, 1, mib, testfarm.OpenRepo)
@@ -73,8 +73,8 @@ func TestOwnerLearnsHoldersOnRestartOrFailover(t *testing.T) {
 	})
 }
 
-// If a repository requires the client's password, the client's node downloads the blob even if it is not the owner. The
-// owner must join that download instead of starting another (P1).
+// A blob's owner must join a download that another node has started instead of starting its own (P1). This happens when
+// a repository requires the client's password, because the client's node then downloads the blob itself.
 func TestOwnerJoinsPeerDownloadInProgress(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		const size = 3 * mib

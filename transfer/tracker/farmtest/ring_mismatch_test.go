@@ -31,7 +31,7 @@ func startWithTwoRings(t *testing.T) *testfarm.Farm {
 }
 
 // The farm downloads each blob from the upstream only once, even if nodes disagree about its owner (P1).
-func TestRingMismatchDownloadsBlobOnce(t *testing.T) {
+func TestRingMismatchCausesNoDuplicateDownloads(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := startWithTwoRings(t)
 		const size = 3*mib + 5
@@ -62,9 +62,9 @@ func TestRingMismatchDownloadsBlobOnce(t *testing.T) {
 	})
 }
 
-// Two nodes request a byte range, and every node pulls the whole blob after a random delay. The upstream must send each
-// byte only once, even though the nodes disagree about the blob's owner (P1).
-func TestRingMismatchWithRangesAndLatePulls(t *testing.T) {
+// The upstream must send each byte only once, even if nodes disagree about a blob's owner and combine range requests
+// with full pulls that start at random times (P1).
+func TestRingMismatchCausesNoDuplicateRangeDownloads(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		const size = 3 * mib
 		f := startWithTwoRings(t)

@@ -12,8 +12,8 @@ import (
 	"github.com/pullonce/pullonce/test/testfarm"
 )
 
-// Three nodes have cached different digests for one tag. When the tag's owner and the upstream are unavailable, all
-// three must serve the most recently refreshed digest.
+// If nodes have cached different digests for a tag, they must all serve the most recently refreshed digest while the
+// tag's owner and the upstream are unavailable.
 func TestTagResolvesToNewestDigestDuringOutage(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 4, Change: testfarm.TagTTL(1)})
