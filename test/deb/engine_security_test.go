@@ -138,7 +138,7 @@ func TestSetupSurvivesDockerUpgrade(t *testing.T) {
 // While the node is stopped, Docker must fall back to the self-signed corporate mirror in registry-mirrors, even though
 // p2pctl setup writes a hosts.toml file that overrides that setting (P16).
 func TestSetupKeepsExistingMirrorAsFallback(t *testing.T) {
-	systemtest.OnlyLong(t, "TestHubFilePreservesSettings also covers Docker Hub's hosts.toml")
+	systemtest.OnlyLong(t, "TestDockerHubConfigPreservesExistingSettings also covers Docker Hub's hosts.toml")
 	t.Parallel()
 	e := newAttackedEngine(t, "docker", withStore(docker29, true))
 	h := e.host

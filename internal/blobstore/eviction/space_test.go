@@ -114,7 +114,7 @@ func TestReserveEvictsNothingIfBlobCannotFit(t *testing.T) {
 	}
 }
 
-func TestReserveHoldsSpaceUntilReleased(t *testing.T) {
+func TestEvictionCannotReclaimReservedSpace(t *testing.T) {
 	s := newSpace(fakePool{}, withDiskRoom(100))
 	release, err := s.Reserve(60, oci.Digest{})
 	if err != nil {
@@ -244,7 +244,7 @@ func TestOnlyDiskFullErrorsTriggerEviction(t *testing.T) {
 
 // When disk space is low, the cache keeps a minimum size (Config.Floor), as long as at least Config.MinFreeFloor bytes
 // remain free.
-func TestMinimumCacheSizeAppliesWhenDiskSpaceIsLow(t *testing.T) {
+func TestEvictKeepsMinimumCacheOnLowDiskSpace(t *testing.T) {
 	free := int64(150)
 	pool := fakePool{"old": {Size: 30, LastUse: 1}, "new": {Size: 30, LastUse: 2}}
 	s := newSpace(pool, func(c *eviction.Config) {
@@ -286,7 +286,7 @@ func TestMinimumCacheSizeAppliesWhenDiskSpaceIsLow(t *testing.T) {
 }
 
 // Blobs that Keep protects from eviction do not count toward the minimum cache size (Config.Floor).
-func TestMinimumCacheSizeExcludesProtectedBlobs(t *testing.T) {
+func TestEvictionFloorExcludesProtectedBlobs(t *testing.T) {
 	free := int64(500)
 	s := newSpace(fakePool{"kept": {Size: 90}}, func(c *eviction.Config) {
 		c.MaxCached = 0
@@ -335,7 +335,7 @@ func TestOversizeBlobDoesNotEvictOthers(t *testing.T) {
 }
 
 // Reservations for simultaneous downloads may add up to more than MaxCached.
-func TestReserveCanOvercommitCache(t *testing.T) {
+func TestReserveOvercommitsIfNothingIsEvictable(t *testing.T) {
 	s := newSpace(fakePool{}, nil)
 	for range 3 {
 		if _, err := s.Reserve(90, oci.Digest{}); err != nil {
