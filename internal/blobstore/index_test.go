@@ -52,7 +52,7 @@ func TestIndexRecoversFromDamageAtRunTime(t *testing.T) {
 				time.Sleep(time.Minute)
 				stop()
 				if alarm := s.Usage().Alarm; alarm != "" {
-					t.Errorf("Alarm 1m after the index was damaged = %q; want none", alarm)
+					t.Errorf("Usage().Alarm = %q; want no alarm 1m after the index was damaged", alarm)
 				}
 				for k, data := range all {
 					got, err := blobstoretest.Read(t, s, blobstoretest.Digest(data))

@@ -283,7 +283,7 @@ func TestPartialBlobSurvivesRestart(t *testing.T) {
 		t.Errorf("ReadPiece(1) = %d, %v; want the original piece", n, err)
 	}
 	if _, err := p.ReadPiece(4, buf); err == nil || p.Has(4) || len(reported.pieces) != 1 {
-		t.Errorf("ReadPiece(4) = %v (piece kept: %v, reports: %v); want an error and the piece dropped and reported",
+		t.Errorf("corrupt piece: ReadPiece(4) = %v, Has(4) = %v, OnCorrupt calls = %v; want an error, false, 1 call",
 			err, p.Has(4), reported.pieces)
 	}
 

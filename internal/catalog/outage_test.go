@@ -164,7 +164,8 @@ func TestOutageServesStaleReadsFromMostUpToDateVoter(t *testing.T) {
 
 			tag, _, err := f.catalog.Tag(t.Context(), "r", "t", true)
 			if tag.Digest != oci.FromBytes(oci.SHA256, []byte("new")) {
-				t.Errorf("stale Tag() on %s = %v, %v; want the most recently pushed digest", f.id, tag, err)
+				t.Errorf("node %s, stale reads allowed: Tag() = %v, %v; want the most recently pushed digest",
+					f.id, tag, err)
 			}
 
 			state := f.catalog.Status().State

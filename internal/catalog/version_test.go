@@ -21,7 +21,7 @@ func (n *fakeNetwork) startWithAgent() *fakeNode {
 	return agent
 }
 
-func TestAgentDetectsChangesWithoutPolling(t *testing.T) {
+func TestAgentTracksLeaderAndQuorumWithoutPolling(t *testing.T) {
 	withSeeds(t, 2, func(t *testing.T, n *fakeNetwork) {
 		agent := n.startWithAgent()
 		leader := n.leaderStatus().Leader

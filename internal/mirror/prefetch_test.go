@@ -36,7 +36,7 @@ func manifestWith(t *testing.T, layers int) (raw []byte, last oci.Digest) {
 	return raw, last
 }
 
-func TestPrefetchLimitsRecordedLayers(t *testing.T) {
+func TestPrefetchIgnoresLayersBeyondLimit(t *testing.T) {
 	p := newPrefetcher(&resolver{served: newServedManifests()}, nil)
 	defer p.stop()
 

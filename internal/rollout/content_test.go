@@ -10,7 +10,8 @@ import (
 )
 
 // The summary that readContent builds for a warm image must not retain long strings from its manifest. Hosts keep all
-// summaries in memory, and a user could push thousands of indexes that refer to one large manifest.
+// summaries in memory, so a user could otherwise exhaust that memory by pushing thousands of indexes that refer to one
+// large manifest.
 func TestWarmImageDoesNotRetainLongManifestStrings(t *testing.T) {
 	const images, size = 64, 200 << 10
 	heap := func() int64 {

@@ -152,7 +152,7 @@ func TestRedirectRenewedAfterExpiry(t *testing.T) {
 		t.Errorf("download after a redirect to an expired URL returned %v; want success", err)
 	}
 	if n := h.Stats().Redirects; n != 4 {
-		t.Errorf("3 downloads needed %d redirects; want 4, including the expired redirect", n)
+		t.Errorf("registry sent %d redirects for 3 downloads; want 4 (1 per download, plus 1 to an expired URL)", n)
 	}
 
 	h.MustFault(hub.Fault{Kind: hub.Redirect, Do: hub.Expired})

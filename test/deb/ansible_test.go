@@ -358,7 +358,7 @@ func TestAnsibleManagesFarmFromInstallToRemoval(t *testing.T) {
 			c.run("grep -q ^pullonce-agent /etc/p2pd/token && grep -q 'expect: 2' /etc/p2pd/p2pd.yaml")
 			c.run("! grep tag_ttl /etc/p2pd/p2pd.yaml") // the inventory sets tag_ttl only for servers
 		}},
-		{"forged architecture cannot leak server token", func(t *testing.T) {
+		{"agent that forges its CPU architecture does not receive server token", func(t *testing.T) {
 			c.forgeFacts(t, `"pkg_mgr": "dnf", "architecture": "x,server.token,x", `+
 				`"pullonce_package_dir": "`+control.path("pullonce-tokens")+`"`)
 			control.mustFail(t, "only for x86_64", upgrade+" --limit "+c.Addr().String())

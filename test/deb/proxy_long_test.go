@@ -28,7 +28,7 @@ import (
 const coveredInCI = "TestProxyLifecycle covers the common case"
 
 // Docker sends all pulls through the proxy, so pulls must survive a crash of either the proxy or the node (P3).
-func TestProxyToleratesCrashesAndSetupFailures(t *testing.T) {
+func TestProxySetupFailuresAndDaemonCrashes(t *testing.T) {
 	systemtest.OnlyLong(t, coveredInCI)
 	t.Parallel()
 	f := newProxyFarm(t, docker29, docker26, docker20)

@@ -31,8 +31,8 @@ import (
 const (
 	// durableCopies is the guaranteed number of replicas. The farm tolerates losing durableCopies-1 nodes at a time.
 	durableCopies = 3
-	// The test kills nodes in rounds of about 5 seconds, and kills all nodes once every blackoutEvery rounds. For each
-	// planned full outage, at least durablePushes pushes must succeed before the test stops.
+	// The test kills nodes in rounds of about 5 seconds. One round in blackoutEvery is a blackout, which kills all
+	// nodes. The test continues until at least durablePushes pushes per planned blackout have succeeded.
 	blackoutEvery  = 6
 	durablePushes  = 10
 	durableTimeout = 15 * time.Minute

@@ -24,8 +24,8 @@ import (
 	"github.com/pullonce/pullonce/test/systemtest"
 )
 
-// roundPause returns a random delay between rounds of pulls and pushes, so that a fast machine does not create too many
-// images.
+// roundPause returns a random time to wait between rounds of pulls and pushes. Each push adds an image, so the pause
+// limits how many images accumulate on a fast machine.
 func roundPause() time.Duration {
 	if *strictClients {
 		return rand.N(200 * time.Millisecond)

@@ -53,7 +53,8 @@ func (p authConfig) String() string {
 	return text + " without farm credentials"
 }
 
-// newPrivateFarm starts a farm of n hosts.
+// newPrivateFarm starts a farm of n hosts with the authentication settings in p. needs lists the programs that the test
+// requires.
 func newPrivateFarm(t *testing.T, n int, p authConfig, needs ...string) *privateFarm {
 	t.Helper()
 	w := newWorld(t, needs...)

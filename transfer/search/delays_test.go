@@ -126,7 +126,7 @@ func TestSearchStartsTrialDownloadWhenSourceIsSlow(t *testing.T) {
 			s.result("b", oci.ErrServerStatus).waits()
 			s.delay(slow("a")).waits()
 		},
-		"a failed local trial does not affect the search": func(s *scenario) {
+		"the local node is retried after its trial download fails": func(s *scenario) {
 			s.order = "a self"
 			s.begin().starts("a")
 			s.delay(slow("a")).starts("self")

@@ -52,7 +52,7 @@ func TestSearchSourceOrder(t *testing.T) {
 	}.run(t)
 }
 
-func TestSearchFallsBackToLocalDownload(t *testing.T) {
+func TestSearchFallsBackToUpstreamWhenPeersFail(t *testing.T) {
 	scenarios{
 		"three unresponsive nodes cause a fallback": func(s *scenario) {
 			s.setStatus(Unresponsive, "a", "b", "c")

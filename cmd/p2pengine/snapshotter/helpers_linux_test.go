@@ -296,8 +296,8 @@ func (h *host) list(top string) map[string]string {
 	return files
 }
 
-// lastEntryYear is a past year that is later than every timestamp in the test archives. A directory with a newer
-// timestamp was created implicitly during the pull.
+// No entry in the test archives is dated after lastEntryYear. A directory with a later date therefore has no archive
+// entry, and was created implicitly during the pull.
 const lastEntryYear = 2025
 
 func describe(path string, info fs.FileInfo) string {

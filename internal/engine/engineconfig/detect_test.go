@@ -81,7 +81,7 @@ func TestLacksMirrorIgnoresInsecureRegistries(t *testing.T) {
 	}
 }
 
-func TestWasOverwrittenDetectsMirrorRemovedFromHostsFile(t *testing.T) {
+func TestOverwriteDetectionForHostsFiles(t *testing.T) {
 	const docker, quay = "etc/containerd/certs.d/docker.io/hosts.toml", "etc/containerd/certs.d/quay.io/hosts.toml"
 	const record = "etc/containerd/pullonce-undo.json"
 	withMirror := &fstest.MapFile{Data: []byte(`[host."http://127.0.0.1:5000"]`)}

@@ -95,7 +95,7 @@ func fakeDockerQuery(version, store string) func(context.Context, Engine) (docke
 
 // Running setup again must update the hosts.toml files after Docker's version or image store changes. The cases run in
 // order on the same host.
-func TestHostsFileMatchesDockerVersion(t *testing.T) {
+func TestSetupAdaptsHostsFileToDockerVersion(t *testing.T) {
 	const host = "[host.\"http://127.0.0.1:5000\"]\n  capabilities = [\"pull\", \"resolve\"%s]\n"
 	plain, withReferrers := fmt.Sprintf(host, ""), fmt.Sprintf(host, `, "referrers"`)
 	e, _ := engineWith(t, "docker", daemonFile, "{}")

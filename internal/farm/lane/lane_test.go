@@ -193,7 +193,7 @@ func TestLaneFailsOnOversizedMessage(t *testing.T) {
 		t.Fatalf("Invoke with more than %d bytes = %v, but Err() = nil; want a connection error", bulk.MaxMessage, err)
 	}
 	if err := <-served; err == nil || !strings.Contains(err.Error(), "message is too large") {
-		t.Errorf("Serve = %v; want an error that the message is too large", err)
+		t.Errorf(`Serve() = %v; want an error containing "message is too large"`, err)
 	}
 }
 

@@ -208,7 +208,7 @@ func (s scenario) mustUseFarm() bool {
 	return (s.effect == "nothing" || hasOtherSource) && (!s.needsCredentials() || sendsCredentials)
 }
 
-// triesOtherHost reports whether the fault makes the farm retry a manifest request from another host.
+// triesOtherHost reports whether the fault causes a different farm host to resend the manifest request to the upstream.
 func (s scenario) triesOtherHost() bool {
 	return s.isPathFault() || s.is429() || s.isServerError() || s.effect == "403"
 }

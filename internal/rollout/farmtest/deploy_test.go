@@ -125,7 +125,7 @@ func TestDeployerLimitedToAllowedRepositories(t *testing.T) {
 		_, err = ci.RunImageCommand(t.Context(), imageapi.SetPin,
 			imageapi.Request{Images: []string{testfarm.WebStable}})
 		if err == nil || !strings.Contains(err.Error(), "no rule allows this user to deploy") {
-			t.Errorf("pin after revoking the deploy permission = %v; want a permission error", err)
+			t.Errorf("RunImageCommand(SetPin) = %v; want a permission error after revoking the deploy permission", err)
 		}
 	})
 }

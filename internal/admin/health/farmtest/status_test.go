@@ -177,7 +177,7 @@ func TestStatusDegradesOnSecondUpstreamError(t *testing.T) {
 	})
 }
 
-func TestWarmUsesPinnedDigest(t *testing.T) {
+func TestWarmCommandResolvesTagToPinnedDigest(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.RolloutFarm(t, 1)
 		good := testfarm.WebImageRef(testfarm.PutImage(t, f, 4907, testfarm.Web, "stable", 2048))
