@@ -275,17 +275,18 @@ func recordHistory(t *testing.T, seed uint64, stale bool) *history {
 
 // Operations on tags, pins and settings are linearizable despite partitions, crashes and slow disks (P7).
 func TestLinearizabilityUnderFaults(t *testing.T) {
-	var operations, valuesRead atomic.Int64
+	var histories, operations, valuesRead atomic.Int64
 	t.Cleanup(func() {
 		t.Logf("checked %d operations", operations.Load())
-		// Faults can prevent all progress for one seed, so only the total is checked.
-		if valuesRead.Load() == 0 {
+		// Faults can prevent all progress for one seed, so check only the total of several histories.
+		if histories.Load() > 1 && valuesRead.Load() == 0 {
 			t.Error("no read returned a written value; want at least 1")
 		}
 	})
 
 	eachSeed(t, 40, func(t *testing.T, seed uint64) {
 		h := recordHistory(t, seed, false)
+		histories.Add(1)
 		operations.Add(int64(len(h.done)))
 		for _, o := range h.done {
 			if o.Output.(registerOutput).value != "" {

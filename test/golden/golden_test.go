@@ -19,6 +19,10 @@ type recorder struct {
 func (r *recorder) Errorf(format string, args ...any) { r.output += fmt.Sprintf(format, args...) }
 
 func TestCheckPrintsOnlyDifferences(t *testing.T) {
+	if golden.Updating() {
+		t.Skip("Check does not compare files with -update")
+	}
+
 	stored := "first\n" + strings.Repeat("unchanged\n", 100)
 	path := filepath.Join(t.TempDir(), "output.golden")
 	if err := os.WriteFile(path, []byte(stored), 0o644); err != nil {

@@ -3,6 +3,7 @@ package peers
 import (
 	"bytes"
 	"context"
+	"errors"
 	"fmt"
 	"io"
 	"net"
@@ -65,7 +66,7 @@ func TestStreamDataIsIntactWhileOthersOpenAndClose(t *testing.T) {
 	l := listenTCP(t)
 	accepted := make(chan net.Conn, 64)
 	serveTLS(t, a, l, io.Discard, func(c net.Conn) { accepted <- c })
-	ctx, cancel := context.WithCancel(t.Context())
+	ctx, cancel := context.WithTimeout(t.Context(), 3*time.Minute)
 	defer cancel()
 	// Start the timer after the first echo, so that the test verifies at least one even on a slow machine.
 	startTimer := sync.OnceFunc(func() { time.AfterFunc(2*time.Second, cancel) })
@@ -105,6 +106,9 @@ func TestStreamDataIsIntactWhileOthersOpenAndClose(t *testing.T) {
 	group.Wait()
 	for len(accepted) > 0 {
 		_ = (<-accepted).Close()
+	}
+	if errors.Is(ctx.Err(), context.DeadlineExceeded) {
+		t.Error("no echo completed within 3m; want at least 1")
 	}
 }
 
