@@ -347,8 +347,8 @@ func warmedText(r imageapi.Result, inEngines bool) string {
 func readyLine(r imageapi.Result) string {
 	var bytes, total int64
 	for _, h := range r.Hosts {
-		bytes = bytes + h.Bytes
-		total = total + h.Total
+		bytes += h.Bytes
+		total += h.Total
 	}
 	return fmt.Sprintf("%d of %s ready, %s of %s",
 		r.Ready(), plural(len(r.Hosts), "host"), formatSize(bytes), formatSize(total))

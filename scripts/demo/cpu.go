@@ -11,8 +11,8 @@ func watchCPU() (busyShare func() float64) {
 	busyBefore, idleBefore := cpuSeconds()
 	return func() float64 {
 		busy, idle := cpuSeconds()
-		busy = busy - busyBefore
-		idle = idle - idleBefore
+		busy -= busyBefore
+		idle -= idleBefore
 		if busy <= 0 {
 			return 0
 		}

@@ -222,7 +222,7 @@ func CheckFarm(status adminapi.FarmStatus, members int) error {
 		if m.Node == nil || m.Node.Ring.OwnedPartitions == 0 {
 			return fmt.Errorf("member %s does not own any ring partitions yet", m.ID)
 		}
-		owned = owned + m.Node.Ring.OwnedPartitions
+		owned += m.Node.Ring.OwnedPartitions
 		partitions = m.Node.Ring.Partitions
 	}
 

@@ -252,7 +252,7 @@ func (f *Farm) settled(ctx context.Context) error {
 		if s.Ring.Hash != ring {
 			return errors.New("nodes report different ring hashes")
 		}
-		owned = owned + s.Ring.OwnedPartitions
+		owned += s.Ring.OwnedPartitions
 		partitions = s.Ring.Partitions
 
 		known, err := n.admin.Members(ctx, requestTimeout)

@@ -61,7 +61,7 @@ func (n *Node) Metric(name string) float64 {
 		if err != nil {
 			n.farm.t.Fatalf("parsing metric %s from %s: %v", name, n.ID(), err)
 		}
-		sum = sum + v
+		sum += v
 		found = true
 	}
 

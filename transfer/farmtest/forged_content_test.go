@@ -23,8 +23,8 @@ func TestForgedBlobIsRejected(t *testing.T) {
 			"too few pieces":  {3 * mib, 2 * mib},
 		} {
 			for request, get := range wholeRequests(t) {
-				seed = seed + 1000
-				turn = turn + 1
+				seed += 1000
+				turn++
 				n := f.Nodes[turn%2]
 				before := a.responses.Load()
 				data, d := a.putBlob(t, f, seed, c.size)

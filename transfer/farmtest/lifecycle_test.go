@@ -59,8 +59,8 @@ func TestSlowPeerIsKeptIfTrialDownloadFails(t *testing.T) {
 		testfarm.PullAt(t, testfarm.AppRepo, d, f.Others(holder)...)
 		var trials, takeovers int64
 		for _, n := range f.Nodes {
-			trials = trials + n.Transfer().Trials
-			takeovers = takeovers + n.Transfer().Takeovers
+			trials += n.Transfer().Trials
+			takeovers += n.Transfer().Takeovers
 		}
 		if trials != 1 || takeovers != 0 {
 			t.Errorf("nodes tried the upstream %d times and took over the download %d times; want 1 and 0",

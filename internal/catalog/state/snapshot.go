@@ -75,7 +75,7 @@ func (o *recordWriter) write(data []byte) {
 	}
 	_, _ = o.sum.Write(data)
 	n, err := o.w.Write(data)
-	o.n = o.n + int64(n)
+	o.n += int64(n)
 	o.err = err
 }
 

@@ -80,9 +80,9 @@ func (w *frameWriter) write(size int64, send func(n int64) error) (err error) {
 			return err
 		}
 
-		size = size - n
-		w.inFrame = w.inFrame - n
-		w.left = w.left - n
+		size -= n
+		w.inFrame -= n
+		w.left -= n
 	}
 	return nil
 }

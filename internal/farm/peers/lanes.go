@@ -175,7 +175,7 @@ func (p *lanePool) recordMiss(size int64) {
 	if now.Sub(p.lastMiss) > laneIdleTimeout {
 		p.missedBytes = 0
 	}
-	p.missedBytes = p.missedBytes + size
+	p.missedBytes += size
 	p.lastMiss = now
 
 	mayDial := p.stopDialing == nil && !p.isClosed && len(p.open) < maxLanes && now.After(p.noDialUntil)

@@ -317,8 +317,8 @@ func (c Content) index() []byte {
 	for _, stored := range c.extents {
 		size := min(left, extentSize)
 		start := block
-		block = block + uint32(stored)
-		left = left - size
+		block += uint32(stored)
+		left -= size
 
 		if int64(stored) == blocksFor(size) {
 			for n := range uint32(stored) {

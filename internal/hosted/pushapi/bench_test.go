@@ -43,7 +43,7 @@ func (r *repeatReader) Read(p []byte) (int, error) {
 	}
 	n := copy(p[:min(len(p), r.remaining)], r.block[r.offset:])
 	r.offset = (r.offset + n) % len(r.block)
-	r.remaining = r.remaining - n
+	r.remaining -= n
 	return n, nil
 }
 

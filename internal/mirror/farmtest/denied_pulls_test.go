@@ -42,7 +42,7 @@ func sendSteps(t *testing.T, f *testfarm.Farm, n *testfarm.Node, steps ...step) 
 		path := testfarm.SecretRepo + s.path
 		if s.authenticated {
 			header = append(header, testfarm.BearerOf(t, f, "alice", testfarm.SecretRepo)...)
-			path = path + "?ns=docker.io"
+			path += "?ns=docker.io"
 		}
 
 		got := n.Request(t.Context(), s.method, path, header...).Status

@@ -96,7 +96,7 @@ func (p *record) addManifest(q Request, response Response) {
 	}
 
 	p.manifests = append(p.manifests, response)
-	p.manifestBytes = p.manifestBytes + len(response.Manifest)
+	p.manifestBytes += len(response.Manifest)
 	if response.cachedByEngine || len(p.manifests) > maxManifests || p.manifestBytes > maxManifestBytes {
 		p.manifests = nil
 		p.large = true
