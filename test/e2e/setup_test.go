@@ -35,7 +35,10 @@ func newShell(t *testing.T, w *world, h *netfarm.Host, engine string) *shell {
 	s.run("PATH=/usr/bin:/bin; mkdir -p bin " +
 		engine + "; for p in sh cat cp cmp chmod chown stat mkfifo; do ln -s $(command -v $p) bin; done")
 	s.binds = map[string]string{"/etc/" + engine: filepath.Join(h.Dir(), engine)}
-	s.program("p2pctl", `exec `+w.programs.p2pctl+` --socket `+h.AdminSocket()+` --timeout 30s "$@"`)
+
+	// The timeout gives a busy node longer to report its status. It also limits the whole command, so it must exceed
+	// the --reload-timeout values that tests use.
+	s.program("p2pctl", `exec `+w.programs.p2pctl+` --socket `+h.AdminSocket()+` --timeout 5m "$@"`)
 	s.program("sudo", `exec "$@"`)
 	return s
 }
