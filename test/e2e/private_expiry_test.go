@@ -72,7 +72,7 @@ func TestPrivateImageDeniedAfterAccessIsRevoked(t *testing.T) {
 // While the upstream is down, a cached authorization remains valid for auth_stale_ttl. This helps clients that resend
 // the same credentials, as crane does with its password. Clients that need a new token for each pull are denied.
 func TestOutageHonorsCachedAuthorizationUntilExpiry(t *testing.T) {
-	systemtest.OnlyLong(t, "auth_stale_ttl can expire too early on a busy machine, and test/testfarm covers this case")
+	systemtest.OnlyLong(t, "auth_stale_ttl can expire too early on a busy machine; mirror/farmtest covers this case")
 	t.Parallel()
 	const stale = 20 * time.Second
 	f := newPrivateFarm(t, 2, authConfig{upstream: fmt.Sprintf("auth_ttl: 1s, auth_stale_ttl: %v, ", stale)},

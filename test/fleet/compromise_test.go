@@ -74,7 +74,7 @@ func (f *fleet) rollOutTokens() {
 
 // Revoking a compromised agent and its token, as described in docs/security.md, locks out the attacker (P12).
 func TestCompromisedAgentIsLockedOut(t *testing.T) {
-	systemtest.OnlyLong(t, "test/testfarm also covers recovery from a compromised agent")
+	systemtest.OnlyLong(t, "internal/farm/trust/farmtest also covers recovery from a compromised agent")
 	f := startFleet(t, 3, "72h")
 	victim := f.withRole(agent)[0]
 	intruder := f.compromise(victim)
@@ -117,7 +117,7 @@ func TestCompromisedAgentIsLockedOut(t *testing.T) {
 // Replacing the tokens, as described in docs/security.md, locks out a compromised server. Restoring the catalog then
 // recovers all users, pins and pushed images (P5).
 func TestCompromisedServerIsLockedOut(t *testing.T) {
-	systemtest.OnlyLong(t, "test/testfarm also covers recovery from a compromised server")
+	systemtest.OnlyLong(t, "internal/farm/trust/farmtest also covers recovery from a compromised server")
 	f := startFleet(t, 2, "72h")
 	victim := f.anyServer()
 	intruder := f.compromise(victim)
