@@ -3,6 +3,7 @@
 package e2e
 
 import (
+	"fmt"
 	"net/http"
 	"testing"
 	"time"
@@ -35,7 +36,7 @@ func TestSkopeoGetsSameResultWithAndWithoutFarm(t *testing.T) {
 		{"banned-host", hub.Fault{From: hosts[0].Addr().String(), Do: hub.Status, Status: 403}, true, true},
 		{"plain-storage", hub.Fault{Kind: hub.Redirect, Do: hub.Elsewhere}, true, true},
 	} {
-		repo := "team/" + c.name
+		repo := fmt.Sprint("team/app", i)
 		seed := uint64(5800 + 2*i)
 		push := func(seed uint64) *images.Image {
 			return w.image(t, w.hub, repo, "1", images.Spec{Layers: images.RandomLayers(seed, mib, mib, mib, mib)})

@@ -42,7 +42,7 @@ import (
 
 // A privateClient pulls images with a user's credentials.
 type privateClient struct {
-	name string // client name, also used in the name of its test repository
+	name string
 	// pull pulls a Docker Hub image and returns its image ID or manifest digest.
 	pull func(ctx context.Context, who netfarm.Credentials, image string) (string, error)
 	// usesFarm indicates that the client pulls private images through the farm instead of directly from Docker Hub.

@@ -4,6 +4,7 @@ package e2e
 
 import (
 	"context"
+	"fmt"
 	"testing"
 
 	"github.com/pullonce/pullonce/test/images"
@@ -40,7 +41,7 @@ func TestPrivateImageRequiresUpstreamPermission(t *testing.T) {
 // pulls may succeed.
 func (f *privateFarm) pullAsAll(t *testing.T, seed uint64, clients ...privateClient) {
 	t.Helper()
-	repo := "team/" + clients[0].name
+	repo := fmt.Sprint("team/secret", seed)
 	image := f.addPrivateImage(t, repo, seed)
 	name := "docker.io/" + repo + ":1"
 	checkOthersDenied := func(c privateClient) {
