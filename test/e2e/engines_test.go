@@ -145,9 +145,7 @@ func TestNewerEnginesShareOneUpstreamDownload(t *testing.T) {
 		})
 
 		pullOnce(t, "team/cut", image)
-		if w.hub.Stats().Faulted == 0 {
-			t.Error("upstream truncated 0 responses; want 1")
-		}
+		checkFaultApplied(t, w.hub, "truncated layer")
 	})
 
 	t.Run("multi-platform image", func(t *testing.T) { w.pullIndex(t, clients) })

@@ -59,6 +59,7 @@ func TestEnginesFallBackOnUpstreamFailure(t *testing.T) {
 			if err := errors.Join(registry.ClearFault(""), host.RemoveNodeData()); err != nil {
 				t.Fatal(err)
 			}
+			registry.Reset()
 			if c.fault.Do != "" {
 				registry.MustFault(c.fault)
 			} else if err := registry.Close(); err != nil {
@@ -68,8 +69,27 @@ func TestEnginesFallBackOnUpstreamFailure(t *testing.T) {
 			// Each fault gets a new node, because a node remembers that its upstream has failed.
 			node := w.nodes(t, []*netfarm.Host{host}, brokenUpstream)[0]
 			defer node.Kill()
+
 			w.pullConcurrently(t, engines, appImage, image)
+			if c.fault.Do != "" {
+				checkFaultApplied(t, registry, c.name)
+			}
+
+			// containerd falls back separately for each request, so it can still get blobs from the node.
+			layer := image.Layers[0]
+			if got, want := w.hub.Stats().Blobs[layer.Digest.String()].Bytes, 2*layer.Size; got < want {
+				t.Errorf("Docker Hub sent %d layer bytes; want at least %d (for dockerd and podman)", got, want)
+			}
 		})
+	}
+}
+
+// checkFaultApplied checks that an injected fault has affected a request or connection since the registry was started
+// or last reset.
+func checkFaultApplied(t *testing.T, registry *hub.Hub, name string) {
+	t.Helper()
+	if registry.Stats().Faulted == 0 {
+		t.Errorf("upstream applied fault %q to 0 requests; want at least 1", name)
 	}
 }
 
@@ -172,9 +192,7 @@ func TestPodmanPullWaitsForSlowFirstByte(t *testing.T) {
 	}
 
 	w.within(t, pullTime, "podman pull", func(ctx context.Context) error { return podman.Pull(ctx, appImage) })
-	if w.hub.Stats().Faulted == 0 {
-		t.Error("upstream delayed 0 requests; want at least 1")
-	}
+	checkFaultApplied(t, w.hub, "slow first byte")
 	if got := w.hub.Stats().Blobs[layer.Digest.String()]; got.Gets > 2 || got.Bytes != layer.Size {
 		// Two requests are allowed, because the node retries an unanswered request on a new connection.
 		t.Errorf("upstream stats for the layer = %+v; want %d bytes in at most 2 requests", got, layer.Size)
@@ -214,6 +232,7 @@ func TestEnginesDoNotHangOnStalledBlobs(t *testing.T) {
 			})
 		},
 	)
+	checkFaultApplied(t, registry, "stalled blobs")
 
 	if err := registry.ClearFault(""); err != nil {
 		t.Fatal(err)
