@@ -18,10 +18,6 @@ import (
 const (
 	hubHostsFile  = "/etc/docker/certs.d/docker.io/hosts.toml"
 	dockerRestart = "systemctl reset-failed docker; systemctl restart docker"
-
-	// mockRealm configures a node with the URL of the mock Docker Hub's token service, which uses a non-default port.
-	mockRealm = `upstreams: {docker.io: {auth_realm: "https://auth.docker.io:444/token", ` +
-		`auth_service: registry.docker.io}}`
 )
 
 // runCRI starts the installed containerd. Its socket is on /disk, where the test can reach it.
@@ -186,7 +182,7 @@ func newAttackedEngine(t *testing.T, name, install string) *attackedEngine {
 
 	e.host.run(install)
 	e.host.run("dpkg -i /packages/pullonce_1_*.deb")
-	f.join(mockRealm)
+	f.join(mockHubConfig)
 
 	if name != "containerd" { // CRI passes the credentials with each pull
 		for registry := range f.registries {

@@ -32,7 +32,7 @@ func TestProxySetupFailuresAndDaemonCrashes(t *testing.T) {
 	systemtest.OnlyLong(t, coveredInCI)
 	t.Parallel()
 	f := newProxyFarm(t, docker29, docker26, docker20)
-	f.join("")
+	f.join(mockHubConfig)
 
 	runSteps(t, f.hosts, []step{
 		{"setup rolls back if test pull fails", func(*testing.T) {
@@ -267,7 +267,7 @@ func TestProxyPreservesCorporateSettings(t *testing.T) {
 	f.addCompanyRegistries(t)
 	company := f.startCompanyProxy(t)
 	f.join("upstreams: {1234.dkr.ecr.example: {}, harbor.corp: {ca_file: /etc/p2pd/harbor.corp.crt}, " +
-		"mutual.corp: {}, plain.corp: {url: 'http://plain.corp'}}")
+		"mutual.corp: {}, plain.corp: {url: 'http://plain.corp'}, " + mockHub + "}")
 
 	// The first host configures the corporate proxy in daemon.json, and the second in Docker's systemd unit.
 	const insecure = `"insecure-registries": ["plain.corp"]`

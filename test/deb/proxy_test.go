@@ -15,6 +15,14 @@ import (
 
 const proxyOn = "p2pctl setup docker --proxy --yes"
 
+const (
+	// mockHub is the upstreams entry for the mock Docker Hub, whose token service uses a non-default port. Without it,
+	// the node's authentication challenges send Docker to a URL that returns 404.
+	mockHub = `docker.io: {auth_realm: "https://auth.docker.io:444/token", auth_service: registry.docker.io}`
+	// mockHubConfig is a node configuration that contains only mockHub.
+	mockHubConfig = "upstreams: {" + mockHub + "}"
+)
+
 // Each of these scripts installs a Docker version for runDocker to start. Docker 29 defaults to the containerd image
 // store, and the older versions default to the classic store.
 const (
@@ -160,7 +168,10 @@ func (h *host) mustDenyUnauthorized(u upload) {
 	h.t.Helper()
 	for _, config := range []string{"/root/mallory", "/root/empty"} {
 		for _, name := range []string{u.name, strings.TrimSuffix(u.name, ":1") + "@" + u.Digest.String()} {
-			h.run("! docker --config " + config + " pull " + name)
+			command := "docker --config " + config + " pull " + name
+			if _, err := h.machine.Run(h.ctx, command); !systemtest.IsAccessDenied(err) {
+				h.t.Fatalf("%s = %v; want an authorization error", command, err)
+			}
 		}
 	}
 }
@@ -194,7 +205,7 @@ const dockerPID = "systemctl show -P MainPID docker"
 func TestProxyLifecycle(t *testing.T) {
 	t.Parallel()
 	f := newProxyFarm(t, docker29, docker26)
-	f.join("")
+	f.join(mockHubConfig)
 	f.hosts[0].mustPrint("docker info", "Server Version: 29", "io.containerd.snapshotter.v1")
 
 	runSteps(t, f.hosts, []step{

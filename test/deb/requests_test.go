@@ -20,7 +20,7 @@ func TestPrivateImagePullAddsFewUpstreamRequests(t *testing.T) {
 	f := newProxyFarm(t, docker29)
 	// The mock token service uses a non-default port. Without auth_realm, Docker would fail to get a token and
 	// immediately stop using the mirror.
-	f.join(`upstreams: {docker.io: {auth_realm: "https://auth.docker.io:444/token", auth_service: registry.docker.io}}`)
+	f.join(mockHubConfig)
 	h := f.hosts[0]
 	h.logIn("docker.io")
 	direct := f.countPrivatePull(t, 2)

@@ -322,8 +322,8 @@ func (f *engineFarm) checkDenied(repo string, image *images.Image) {
 			r, err := f.hosts[len(f.hosts)-1].Client().Get(url)
 			f.must(err)
 			_ = r.Body.Close()
-			if r.StatusCode == http.StatusOK {
-				f.t.Errorf("GET %s without valid credentials returned status 200; want an error status", url)
+			if r.StatusCode != http.StatusUnauthorized && r.StatusCode != http.StatusForbidden {
+				f.t.Errorf("GET %s without valid credentials = %d; want 401 or 403", url, r.StatusCode)
 			}
 		}
 	}
@@ -364,13 +364,17 @@ func (f *engineFarm) checkNoLeaks(h *engineHost) {
 	f.must(err)
 	orders, err := admin.EngineOrders(f.ctx, p2pengineapi.Report{})
 	f.must(err)
+	if len(orders.Images) == 0 {
+		f.t.Errorf("node on %s has no access grants to search the logs for; want at least 1", h.Name())
+	}
 
 	logs, _ := filepath.Glob(filepath.Join(h.Dir(), "*.log"))
 	if len(logs) == 0 {
 		f.t.Errorf("found no log files in %s; want at least 1", h.Dir())
 	}
 	for _, log := range logs {
-		text, _ := os.ReadFile(log)
+		text, err := os.ReadFile(log)
+		f.must(err)
 		for _, order := range orders.Images {
 			if strings.Contains(string(text), order.Grant) {
 				f.t.Errorf("log file %s contains an access grant; want no secrets in logs", log)

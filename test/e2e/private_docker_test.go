@@ -64,12 +64,14 @@ func (f *privateFarm) withoutMirror(t *testing.T) *netfarm.Docker {
 	return daemon
 }
 
-// daemonError returns the part of a docker client's error that comes from the daemon.
-func daemonError(err error) string {
-	if err == nil {
-		return "no error"
+// daemonError returns the part of a docker client's error that comes from the daemon. It fails the test if err is nil
+// or has another source.
+func daemonError(t *testing.T, what string, err error) string {
+	t.Helper()
+	_, message, found := strings.Cut(fmt.Sprint(err), "Error response from daemon: ")
+	if !found {
+		t.Errorf("%s = %v; want an error from the daemon", what, err)
 	}
-	_, message, _ := strings.Cut(err.Error(), "Error response from daemon: ")
 	return message
 }
 
@@ -84,14 +86,14 @@ func (f *privateFarm) checkDockerDenied(
 		plain  *netfarm.Docker
 		docker []*netfarm.Docker
 	}{"anonymous": {plain, docker}, "bob": {plainAsBob, asBob}} {
-		want := daemonError(all.plain.Pull(f.ctx, name))
+		want := daemonError(t, "docker pull without a mirror as "+who, all.plain.Pull(f.ctx, name))
 		for _, d := range all.docker {
 			var got error
 			f.checkDenied(t, "docker pull as "+who, repo, func(ctx context.Context) error {
 				got = d.Pull(ctx, name)
 				return got
 			})
-			if message := daemonError(got); message != want {
+			if message := daemonError(t, "docker pull as "+who, got); message != want {
 				t.Errorf("docker pull as %s: error = %q; want %q (the error without a mirror)", who, message, want)
 			}
 		}
@@ -195,19 +197,17 @@ func TestDocker29ReportsSameErrorsWithAndWithoutFarm(t *testing.T) {
 		{"outdated password", "team/secret:1", asBob, true},
 	} {
 		f.resetTraffic()
-		got, want := daemonError(c.dockers[0].Pull(f.ctx, c.image)), daemonError(c.dockers[1].Pull(f.ctx, c.image))
+		got := daemonError(t, c.name+": docker pull", c.dockers[0].Pull(f.ctx, c.image))
 		t.Logf("%s: Docker reported: %s", c.name, got)
-		if want == daemonError(nil) {
-			t.Errorf("%s: docker pull without a mirror succeeded; want an error", c.name)
-		}
 		if len(f.recorders[0].take()) == 0 {
 			t.Errorf("%s: node received no requests from Docker; want at least 1", c.name)
 		}
 
-		if c.mayBeDenied && strings.Contains(got, "pull access denied") {
-			continue
+		directErr := c.dockers[1].Pull(f.ctx, c.image)
+		if c.mayBeDenied && directErr != nil && strings.Contains(got, "pull access denied") {
+			continue // docs/compatibility.md describes this difference
 		}
-		if got != want {
+		if want := daemonError(t, c.name+": docker pull without a mirror", directErr); got != want {
 			t.Errorf("%s: docker pull error = %q; want %q (the error without a mirror)", c.name, got, want)
 		}
 	}

@@ -105,15 +105,15 @@ func TestOutageHonorsCachedAuthorizationUntilExpiry(t *testing.T) {
 		}
 		return crane(alice)(ctx)
 	})
-	f.checkDenied(t, "crane pull as bob during upstream outage", repo, crane(bob))
-	f.checkDenied(t, "anonymous crane pull during upstream outage", repo, crane(noAuth))
-	f.checkDenied(t, "ctr pull as alice during token service outage", repo, ctr)
+	f.checkNotServed(t, "crane pull as bob during upstream outage", repo, crane(bob))
+	f.checkNotServed(t, "anonymous crane pull during upstream outage", repo, crane(noAuth))
+	f.checkNotServed(t, "ctr pull as alice during token service outage", repo, ctr)
 
 	if err := f.hub.ClearFault(down); err != nil {
 		t.Fatal(err)
 	}
 	f.hub.MustFault(hub.Fault{Kind: hub.Manifest, Do: hub.Down}) // token requests succeed, but manifest requests fail
-	f.checkDenied(t, "ctr pull as alice with a new token that cannot be verified", repo, ctr)
+	f.checkNotServed(t, "ctr pull as alice with a new token that cannot be verified", repo, ctr)
 
 	f.within(t, pullTime, "wait for alice's cached authorization to expire", func(ctx context.Context) error {
 		return process.Poll(ctx, func(ctx context.Context) error {
@@ -126,7 +126,7 @@ func TestOutageHonorsCachedAuthorizationUntilExpiry(t *testing.T) {
 	if took := time.Since(start); took < stale {
 		t.Errorf("alice's cached authorization expired after %v; want at least %v", took, stale)
 	}
-	f.checkDenied(t, "crane pull as alice after auth_stale_ttl expired", repo, crane(alice))
+	f.checkNotServed(t, "crane pull as alice after auth_stale_ttl expired", repo, crane(alice))
 	checkDownloadCount(t, f.hub, secret, 1)
 }
 

@@ -14,6 +14,7 @@ import (
 	"github.com/pullonce/pullonce/test/hub"
 	"github.com/pullonce/pullonce/test/images"
 	"github.com/pullonce/pullonce/test/netfarm"
+	"github.com/pullonce/pullonce/test/systemtest"
 )
 
 // alice and farmUser may read private images, but bob may not. noAuth represents an anonymous client.
@@ -98,8 +99,21 @@ func (f *privateFarm) addImage(t *testing.T, repo string, seed uint64) *images.I
 		images.Spec{Compression: images.Gzip, Layers: images.RandomLayers(seed, 3*mib, mib, 2048)})
 }
 
-// checkDenied checks that pull fails within pullTime and that no node serves any content from the repository.
+// checkDenied is like checkNotServed, but also checks that the client reports an authorization error.
 func (f *privateFarm) checkDenied(t *testing.T, what, repo string, pull func(context.Context) error) {
+	t.Helper()
+	f.checkNotServed(t, what, repo, func(ctx context.Context) error {
+		err := pull(ctx)
+		if err != nil && !systemtest.IsAccessDenied(err) {
+			t.Errorf("%s = %v; want an authorization error", what, err)
+		}
+		return err
+	})
+}
+
+// checkNotServed checks that pull requests the repository from a node, receives none of its content, and fails within
+// pullTime.
+func (f *privateFarm) checkNotServed(t *testing.T, what, repo string, pull func(context.Context) error) {
 	t.Helper()
 	f.resetTraffic()
 	ctx, cancel := context.WithTimeout(f.ctx, pullTime)
@@ -108,16 +122,22 @@ func (f *privateFarm) checkDenied(t *testing.T, what, repo string, pull func(con
 	err := pull(ctx)
 	switch {
 	case err == nil:
-		t.Errorf("%s succeeded; want access to be denied", what)
+		t.Errorf("%s succeeded; want an error", what)
 	case ctx.Err() != nil:
-		t.Errorf("%s timed out: %v; want access to be denied within %v", what, err, pullTime)
+		t.Errorf("%s timed out: %v; want it to fail within %v", what, err, pullTime)
 	}
 
+	received := 0
 	for i, w := range f.recorders {
-		if requests := w.take().forRepo(repo); requests.bytesServed() > 0 {
+		requests := w.take().forRepo(repo)
+		received += len(requests)
+		if requests.bytesServed() > 0 {
 			t.Errorf("%s: node %d served %d bytes of the private image; want 0:\n%s",
 				what, i+1, requests.bytesServed(), requests)
 		}
+	}
+	if received == 0 {
+		t.Errorf("%s: nodes received no requests for %s (pull error: %v); want at least 1", what, repo, err)
 	}
 }
 

@@ -15,6 +15,7 @@ import (
 	"github.com/opencontainers/image-spec/identity"
 
 	"github.com/pullonce/pullonce/test/images"
+	"github.com/pullonce/pullonce/test/systemtest"
 )
 
 func (f *farm) testRandomLayers(t *testing.T) {
@@ -181,9 +182,14 @@ func (f *farm) testPrivateLayers(t *testing.T) {
 	f.eachEngine(t, func(t *testing.T, h *host) {
 		// This pull gives the node valid credentials for the private repository. Anonymous pulls must still fail.
 		must(t, h.pullAs(t.Context(), alice, h.localName(private+"empty")))
-		for _, name := range []string{private + "secret", attacker + "digest", attacker + "labels"} {
-			if err := h.pull(t.Context(), name); err == nil {
-				t.Fatalf("anonymous pull of %s succeeded; want an error", name)
+		if err := h.pull(t.Context(), private+"secret"); !systemtest.IsAccessDenied(err) {
+			t.Fatalf("anonymous pull of the private image = %v; want an authorization error", err)
+		}
+
+		// The attacker's manifests are public, so these pulls must fail when the engine requests the private layer.
+		for _, name := range []string{attacker + "digest", attacker + "labels"} {
+			if err := h.pull(t.Context(), name); err == nil || !strings.Contains(err.Error(), secret.Digest.String()) {
+				t.Fatalf("anonymous pull of %s = %v; want an error for layer %s", name, err, secret.Digest)
 			}
 		}
 

@@ -7,6 +7,7 @@ import (
 	"errors"
 	"fmt"
 	"maps"
+	"net"
 	"os"
 	"path/filepath"
 	"slices"
@@ -39,12 +40,18 @@ func (f *fleet) reachableRPCs(intruder *attacker.Attacker, h *host) []string {
 	return slices.Sorted(maps.Keys(target.ProbeAll(interrupted)))
 }
 
+// checkLockedOut checks that every host accepts TCP connections on its peer port but does not respond to the attacker's
+// RPCs. Without the first check, a host that has crashed would pass.
 func (f *fleet) checkLockedOut(intruder *attacker.Attacker) {
 	f.t.Helper()
 	for _, h := range f.hosts {
 		if calls := f.reachableRPCs(intruder, h); len(calls) > 0 {
 			f.t.Errorf("%s responded to the attacker's RPCs %v; want no responses", h.name, calls)
 		}
+
+		conn, err := new(net.Dialer).DialContext(interrupted, "tcp", h.ip+":5947")
+		f.must(err)
+		f.must(conn.Close())
 	}
 }
 

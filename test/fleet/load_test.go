@@ -285,9 +285,17 @@ func (f *fleet) checkUserAndPin() {
 		f.await("pinned image to be served by "+h.name, func(ctx context.Context) error {
 			return pull(ctx, h, f.load.pinned)
 		})
-		if images.Push(interrupted, f.load.pinned.Image, h.registry(), "farm.internal/team/app", "1",
-			images.Auth{}) == nil {
-			f.t.Errorf("anonymous push to alice's repository succeeded on %s; want an error", h.name)
-		}
+
+		// Retry other errors, because the catalog can be briefly unavailable after servers are replaced.
+		f.await("anonymous push to be denied by "+h.name, func(ctx context.Context) error {
+			err := images.Push(ctx, f.load.pinned.Image, h.registry(), "farm.internal/team/app", "1", images.Auth{})
+			if err == nil {
+				f.t.Errorf("anonymous push to alice's repository succeeded on %s; want an authorization error", h.name)
+			}
+			if systemtest.IsAccessDenied(err) {
+				return nil
+			}
+			return err
+		})
 	}
 }

@@ -263,8 +263,9 @@ func (l lifecycle) pushThroughService(t *testing.T) {
 	client := clientAt(t, l.control, addresses[0].String(), []byte(caPEM))
 
 	const name = "farm.internal:5443/team/built"
-	if push(t.Context(), repository(t, name, client, auth.EmptyCredential), l.pushed, "1") == nil {
-		t.Error("push without credentials succeeded; want an error")
+	anonymous := repository(t, name, client, auth.EmptyCredential)
+	if err := push(t.Context(), anonymous, l.pushed, "1"); !systemtest.IsAccessDenied(err) {
+		t.Errorf("push without credentials = %v; want an authorization error", err)
 	}
 
 	repo := repository(t, name, client, auth.Credential{Username: "builder", Password: "a-long-password"})
