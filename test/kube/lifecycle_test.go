@@ -173,7 +173,7 @@ func (l lifecycle) checkPulls(t *testing.T) {
 }
 
 func (l lifecycle) pin(t *testing.T) {
-	l.run(t, "kubectl", "exec", "pullonce-server-0", "--", "p2pctl", "pin", "team/public:1")
+	l.changePin(t, "pin team/public:1")
 	// Move the upstream tag. Nodes that are added later must still get the pinned image.
 	must(t, l.newer.AddTo(l.hub, "team/public", "1"))
 }

@@ -6,6 +6,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"os/exec"
 	"strings"
 	"testing"
 
@@ -23,6 +24,32 @@ const webManifest = `{apiVersion: apps/v1, kind: Deployment, metadata: {name: we
     containers: [{name: web, image: "team/web:stable"}]}}}}
 `
 
+// The commands in docs/rollouts.md must update the Deployment even if an offline host misses the pin (exit code 3), but
+// not if preloading fails.
+func TestGuideRolloutHandlesWarmExitCodes(t *testing.T) {
+	needs.Program(t, "jq")
+	const fakeKubectl = `kubectl() {
+	if [ "$1" = set ]; then echo "$@"; return; fi
+	echo '{"images": [{"name": "new-image"}]}'
+	return %d
+}
+`
+	commands := docpage.Read(t, "../../docs/rollouts.md").Take("kubectl set image")
+
+	for code, want := range map[int]bool{0: true, 1: false, 3: true} {
+		cmd := exec.CommandContext(t.Context(), "sh", "-ec", fmt.Sprintf(fakeKubectl, code)+commands)
+		cmd.Dir = t.TempDir()
+		out, err := cmd.CombinedOutput()
+
+		if got := strings.Contains(string(out), "web=new-image"); got != want {
+			t.Errorf("warm exit code %d: Deployment updated = %t; want %t; output:\n%s", code, got, want, out)
+		}
+		if got := err == nil; got != want {
+			t.Errorf("warm exit code %d: commands succeeded = %t; want %t; error: %v", code, got, want, err)
+		}
+	}
+}
+
 // rollOut updates a Deployment by digest, as described in docs/rollouts.md.
 func (l lifecycle) rollOut(t *testing.T) {
 	needs.Program(t, "jq")
@@ -37,7 +64,14 @@ func (l lifecycle) rollOut(t *testing.T) {
 	l.awaitWeb(t, v2)
 
 	l.run(t, "kubectl", "delete", "deployment", "web")
-	l.run(t, "kubectl", "exec", "pullonce-server-0", "--", "p2pctl", "unpin", "team/web:stable")
+	l.changePin(t, "unpin team/web:stable")
+}
+
+// changePin runs p2pctl pin or unpin. It accepts exit code 3, which means that some members missed the change, because
+// the scheduler can move a restarted server to another node and leave its previous member offline.
+func (l lifecycle) changePin(t *testing.T, args string) {
+	t.Helper()
+	l.run(t, "sh", "-c", "kubectl exec pullonce-server-0 -- p2pctl "+args+" || [ $? = 3 ]")
 }
 
 func (l lifecycle) awaitWeb(t *testing.T, image *images.Image) {
