@@ -17,7 +17,7 @@ const proxyOn = "p2pctl setup docker --proxy --yes"
 
 const (
 	// mockHub is the upstreams entry for the mock Docker Hub, whose token service uses a non-default port. Without it,
-	// the node's authentication challenges send Docker to a URL that returns 404.
+	// Docker would fail to get a token and immediately stop using the mirror.
 	mockHub = `docker.io: {auth_realm: "https://auth.docker.io:444/token", auth_service: registry.docker.io}`
 	// mockHubConfig is a node configuration that contains only mockHub.
 	mockHubConfig = "upstreams: {" + mockHub + "}"

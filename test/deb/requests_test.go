@@ -18,8 +18,6 @@ import (
 func TestPrivateImagePullAddsFewUpstreamRequests(t *testing.T) {
 	t.Parallel()
 	f := newProxyFarm(t, docker29)
-	// The mock token service uses a non-default port. Without auth_realm, Docker would fail to get a token and
-	// immediately stop using the mirror.
 	f.join(mockHubConfig)
 	h := f.hosts[0]
 	h.logIn("docker.io")

@@ -41,7 +41,7 @@ func (f *fleet) reachableRPCs(intruder *attacker.Attacker, h *host) []string {
 }
 
 // checkLockedOut checks that every host accepts TCP connections on its peer port but does not respond to the attacker's
-// RPCs. Without the first check, a host that has crashed would pass.
+// RPCs. The TCP check distinguishes a host that rejects the attacker from a host that has crashed.
 func (f *fleet) checkLockedOut(intruder *attacker.Attacker) {
 	f.t.Helper()
 	for _, h := range f.hosts {

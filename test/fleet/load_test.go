@@ -286,7 +286,7 @@ func (f *fleet) checkUserAndPin() {
 			return pull(ctx, h, f.load.pinned)
 		})
 
-		// Retry other errors, because the catalog can be briefly unavailable after servers are replaced.
+		// The catalog can be briefly unavailable after servers are replaced, so retry until the push is denied.
 		f.await("anonymous push to be denied by "+h.name, func(ctx context.Context) error {
 			err := images.Push(ctx, f.load.pinned.Image, h.registry(), "farm.internal/team/app", "1", images.Auth{})
 			if err == nil {

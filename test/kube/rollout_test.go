@@ -67,8 +67,8 @@ func (l lifecycle) rollOut(t *testing.T) {
 	l.changePin(t, "unpin team/web:stable")
 }
 
-// changePin runs p2pctl pin or unpin. It accepts exit code 3, which means that some members missed the change, because
-// the scheduler can move a restarted server to another node and leave its previous member offline.
+// changePin runs p2pctl pin or unpin. It accepts exit code 3, which means that some members missed the change. This
+// happens when Kubernetes moves a server pod to another node, because the farm still lists the old server as offline.
 func (l lifecycle) changePin(t *testing.T, args string) {
 	t.Helper()
 	l.run(t, "sh", "-c", "kubectl exec pullonce-server-0 -- p2pctl "+args+" || [ $? = 3 ]")
