@@ -40,6 +40,9 @@ func (mgr *Manager) Register(stream transferpb.Transfer_RegisterServer) error {
 	}
 
 	d, repo, err := mgr.parseTarget(q.GetDigest(), q.GetUpstream(), q.GetRepository())
+	if errors.Is(err, oci.ErrNameUnknown) { // the peer would retry a failed call, so decline instead
+		return stream.Send(&transferpb.RegisterReply{Declined: true})
+	}
 	if err != nil || q.GetNode().GetId() == "" {
 		return status.Error(codes.InvalidArgument, "request is missing a digest, repository or node")
 	}

@@ -34,7 +34,9 @@ func (m *Mirror) Document(ctx context.Context, q tracker.Query) (tracker.Respons
 
 	client, err := m.upstreams.client(k.repo)
 	if err != nil {
-		return tracker.Response{}, err
+		// Nodes list different upstreams while an operator adds one. The caller would take oci.ErrNameUnknown for the
+		// registry's response, instead of trying another node.
+		return tracker.Response{}, oci.FarmError(k.repo.Upstream + " is not configured as an upstream on this server")
 	}
 	if q.CheckToken {
 		return probeCredential(ctx, client.As(upstream.ClientIdentity(bearer(q.Token))), k)
