@@ -13,6 +13,7 @@ import (
 	"strings"
 
 	"github.com/pullonce/pullonce/internal/farm/trust/token"
+	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/node"
 )
 
@@ -226,8 +227,7 @@ func (l *loader) checkUpstreams() {
 func (l *loader) checkHosted() {
 	n := l.settings.Node
 	switch prefix := n.Hosted.Prefix; {
-	case slices.Contains([]string{dockerHub, "registry-1.docker.io", "index.docker.io", "registry.hub.docker.com"},
-		prefix):
+	case oci.CanonicalUpstream(prefix) == oci.DockerHub:
 		l.reportf("hosted.prefix",
 			"%s belongs to Docker Hub: choose another prefix to avoid shadowing its images",
 			prefix)

@@ -459,6 +459,8 @@ func TestLoadValidatesHostedPrefixAndImageNames(t *testing.T) {
 		"hosted: {prefix: index.docker.io}":                   "belongs to Docker Hub",
 		"hosted: {prefix: ghcr.io}\nupstreams: {ghcr.io: {}}": "hosted.prefix: ghcr.io is an upstream",
 		"upstreams: {farm.internal: {}}":                      "hosted.prefix: farm.internal is an upstream",
+		"upstreams: {registry.hub.docker.com: {}}":            "is an alias of docker.io",
+		"upstreams: {'registry-1.docker.io:443': {}}":         "is an alias of docker.io",
 		"hosted: {prefix: " + strings.Repeat("a.b", 30) + "}": "90 bytes long: the limit is 64",
 	} {
 		_, err := config.Load(config.Sources{File: file(t, text)})

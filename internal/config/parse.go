@@ -27,7 +27,6 @@ var (
 	sizePattern = regexp.MustCompile(`^([0-9]{1,18})(\.[0-9]{1,6})? ?([a-zA-Z]*)$`)
 	// prefixPattern matches one element of a repository name, as in the OCI distribution specification.
 	prefixPattern = regexp.MustCompile(`^[a-z0-9]+((\.|_|__|-+)[a-z0-9]+)*$`)
-	hostPattern   = regexp.MustCompile(`^[a-z0-9]([a-z0-9._-]{0,250}[a-z0-9])?(:[0-9]{1,5})?$`)
 )
 
 // units maps size suffixes to bytes. Suffixes such as G (Docker, systemd) and Gi (Kubernetes) are binary, while
@@ -374,23 +373,8 @@ func realmURL(text string) (string, error) {
 	return u.String(), nil
 }
 
-// upstreamName parses the name of an upstream: a host with an optional port. It rejects aliases of Docker Hub.
-func upstreamName(text string) (string, error) {
-	if strings.Contains(text, "*") {
-		return "", fmt.Errorf("wildcard %q is not allowed, because any matching host could read cached "+
-			"private images: list each registry that you trust by its full name", text)
-	}
-	if !hostPattern.MatchString(text) {
-		return "", fmt.Errorf(
-			"%q is not a valid upstream name: expected a host such as ghcr.io or registry.example.com:5000",
-			text)
-	}
-	if text == "registry-1.docker.io" || text == "index.docker.io" {
-		return "", fmt.Errorf("%s is an alias of docker.io: use docker.io", text)
-	}
-
-	return text, nil
-}
+// upstreamName validates the name of an upstream and returns it unchanged.
+func upstreamName(text string) (string, error) { return text, oci.CheckUpstream(text) }
 
 func mirrorAuth(text string) (node.MirrorAuth, error) {
 	if text == "auto" {

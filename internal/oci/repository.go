@@ -85,13 +85,13 @@ func (n Names) repository(path, ns string) (Repository, error) {
 		return Repository{}, err
 	}
 	if ns != "" && !n.isSelf(ns) {
-		return n.inNamespace(path, canonicalUpstream(ns))
+		return n.inNamespace(path, CanonicalUpstream(ns))
 	}
 
 	first, rest, hasSlash := strings.Cut(path, "/")
 	switch {
-	case hasSlash && n.Serves(canonicalUpstream(first)):
-		return n.complete(canonicalUpstream(first), rest), nil
+	case hasSlash && n.Serves(CanonicalUpstream(first)):
+		return n.complete(CanonicalUpstream(first), rest), nil
 	case !hasSlash || !looksLikeHost(first):
 		return n.complete(n.Default, path), nil
 	case n.isSelf(first):
@@ -115,7 +115,7 @@ func (n Names) inNamespace(path, upstream string) (Repository, error) {
 
 // isSelf reports whether name is this registry's own address. It returns false if name is also a configured upstream.
 func (n Names) isSelf(name string) bool {
-	return n.IsSelf != nil && !n.Serves(canonicalUpstream(name)) && n.IsSelf(name)
+	return n.IsSelf != nil && !n.Serves(CanonicalUpstream(name)) && n.IsSelf(name)
 }
 
 // Serves reports whether upstream is the hosted prefix or a configured upstream.
@@ -135,13 +135,17 @@ func (n Names) complete(upstream, path string) Repository {
 // DockerHub is the upstream name of Docker Hub, the default registry for short image names.
 const DockerHub = "docker.io"
 
+// DockerHubHost is the host name of Docker Hub's registry API. Some image names, such as those in Bitnami's Helm
+// charts, use it instead of DockerHub.
+const DockerHubHost = "registry-1.docker.io"
+
 // DefaultHostedPrefix is the default name of the farm's own registry.
 const DefaultHostedPrefix = "farm.internal"
 
-// canonicalUpstream returns DockerHub for the aliases of Docker Hub, and any other name unchanged.
-func canonicalUpstream(name string) string {
+// CanonicalUpstream returns DockerHub for the aliases of Docker Hub, and any other name unchanged.
+func CanonicalUpstream(name string) string {
 	switch name {
-	case "registry-1.docker.io", "index.docker.io", "registry.hub.docker.com":
+	case DockerHubHost, "index.docker.io", "registry.hub.docker.com":
 		return DockerHub
 	}
 	return name
@@ -218,7 +222,7 @@ func separatorLen(s string) int {
 // and port 443, and treats all of Docker Hub's host names as equal.
 func SameRegistry(a, b string) bool {
 	canonical := func(host string) string {
-		return canonicalUpstream(strings.ToLower(strings.TrimSuffix(host, ":443")))
+		return CanonicalUpstream(strings.ToLower(strings.TrimSuffix(host, ":443")))
 	}
 	return canonical(a) == canonical(b)
 }

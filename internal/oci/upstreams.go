@@ -1,6 +1,10 @@
 package oci
 
-import "strings"
+import (
+	"fmt"
+	"regexp"
+	"strings"
+)
 
 // BuiltinUpstreams returns the registries that a node mirrors by default.
 //
@@ -18,4 +22,22 @@ func BuiltinUpstreams() []string {
 // "example.com:5000".
 func IsRegistryHost(name string) bool {
 	return strings.Contains(name, ".") && !strings.Contains(name, "/") && CheckPath(name) == nil
+}
+
+var upstreamPattern = regexp.MustCompile(`^[a-z0-9]([a-z0-9._-]{0,250}[a-z0-9])?(:[0-9]{1,5})?$`)
+
+// CheckUpstream returns an error unless name can be the name of an upstream: a lowercase host with an optional port. It
+// rejects wildcards and the aliases of Docker Hub. The error is suitable for display to an operator.
+func CheckUpstream(name string) error {
+	switch {
+	case strings.Contains(name, "*"):
+		return fmt.Errorf("wildcard %q is not allowed, because any matching host could read cached "+
+			"private images: list each registry that you trust by its full name", name)
+	case !upstreamPattern.MatchString(name):
+		return fmt.Errorf(
+			"%q is not a valid upstream name: expected a host such as ghcr.io or registry.example.com:5000", name)
+	case name != DockerHub && SameRegistry(name, DockerHub):
+		return fmt.Errorf("%s is an alias of docker.io: use docker.io", name)
+	}
+	return nil
 }
