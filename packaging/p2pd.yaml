@@ -16,6 +16,7 @@
 trust: {token_file: /etc/p2pd/token}
 
 # Registries to mirror in addition to those in builtin_upstreams. Add only registries that you trust.
+# `p2pctl setup --registry HOST` adds an entry, and creates this section at the end of the file if it is missing.
 #upstreams:
 #  registry.example.com: {}
 #  111122223333.dkr.ecr.eu-west-1.amazonaws.com: {}

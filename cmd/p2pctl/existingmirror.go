@@ -25,9 +25,10 @@ To download directly from the registry, add this instead:
 
 upstreams:
 %s
-The address in the "url" setting receives the registry credentials of both
-your users and the farm. Set the same value on all nodes, and restart them with
-sudo systemctl restart p2pd.
+If p2pd.yaml already has an "upstreams" section or an entry for the registry, edit it
+instead of adding another. The address in the "url" setting receives the registry
+credentials of both your users and the farm. Set the same value on all nodes, and restart
+them with sudo systemctl restart p2pd.
 `
 
 // warnAboutMirrors prints a warning if the engine has existing mirrors that the farm would bypass.
@@ -47,7 +48,13 @@ func existingMirrorsText(engine string, mirrors []engineconfig.ExistingMirror) s
 		return ""
 	}
 	var keep, bypass strings.Builder
+	seen := map[string]bool{}
 	for _, x := range mirrors {
+		if seen[x.Upstream()] { // Docker Hub has two names, and a duplicate key would make the file invalid
+			continue
+		}
+		seen[x.Upstream()] = true
+
 		fmt.Fprintf(&keep, "  %s\n", x.KeepSetting())
 		fmt.Fprintf(&bypass, "  %s\n", x.BypassSetting())
 	}

@@ -32,7 +32,12 @@ const setupHelp = `p2pctl setup configures a container engine to use this host's
 preserves all other settings, and reloads the engine. It then tests each mirrored registry
 and reports which pulls use the farm. If a test pull does not reach the node, setup restores
 the original files. Run it as root. The command is safe to repeat; run it again after you
-add an upstream or a registry certificate, change registry-mirrors, or upgrade Docker.
+add a registry certificate, change registry-mirrors, or upgrade Docker.
+
+--registry HOST first adds a registry to "upstreams" in p2pd.yaml and restarts p2pd. If the
+Docker proxy is enabled, setup updates it too. Without an engine, setup changes only the
+node. Run the command on every host, starting with the servers. Add only registries that you
+trust, because an upstream can read private images that the farm has cached from others.
 
 If the engine has an existing mirror that the farm would bypass, setup skips that registry
 and stops with an error. It prints two alternative "url" settings for p2pd.yaml: one that
@@ -55,7 +60,7 @@ Set up Docker's mirror first, and review the output of --dry-run.
 --containers also lets engines and builders inside containers pull through the node, on
 port 5020. It adds a line to p2pd.yaml and restarts p2pd.
 
-To disable one of these three features but keep the mirror, combine its flag with --undo.
+To disable --proxy, --fast-start or --containers but keep the mirror, add --undo.
 
 In a pod, set --hosts-dir to the directory in containerd's config_path. setup then changes
 only the files in that directory and does not restart anything. If you list several
@@ -65,6 +70,7 @@ type setupOptions struct {
 	undo, dryRun, yes            bool
 	proxy, fastStart, containers bool
 	reload, hostsDir, socket     string
+	registries                   []string
 	wait                         time.Duration
 	given                        engineconfig.Mirror
 	originals                    engineconfig.OriginalLayers
@@ -91,18 +97,14 @@ func (o *setupOptions) addFlags(flags *pflag.FlagSet) {
 func newSetup(a *app) *cobra.Command {
 	var o setupOptions
 	cmd := &cobra.Command{
-		Use:       "setup " + strings.Join(engineNames(), "|"),
+		Use:       "setup [" + strings.Join(engineNames(), "|") + "]",
 		Short:     "Configure a container engine to pull through this host's node",
 		Long:      setupHelp,
 		ValidArgs: engineNames(),
-		Args:      cobra.MatchAll(cobra.ExactArgs(1), cobra.OnlyValidArgs),
+		Args:      cobra.MatchAll(cobra.MaximumNArgs(1), cobra.OnlyValidArgs),
 		RunE: a.command(func(ctx context.Context, args []string) error {
-			name := args[0]
-			plan, err := a.planSetup(ctx, name, o)
-			if err == nil {
-				err = a.setUp(ctx, name, plan, o.dryRun)
-			}
-
+			name := strings.Join(args, "")
+			err := a.setup(ctx, name, o)
 			if errors.Is(err, fs.ErrPermission) {
 				return fmt.Errorf("%w; run the command as root", err)
 			} else if errors.Is(err, engineconfig.ErrInactive) {
@@ -114,6 +116,8 @@ func newSetup(a *app) *cobra.Command {
 
 	cmd.Flags().BoolVar(&o.undo, "undo", false,
 		"remove the node from the engine's configuration; works without a running node")
+	cmd.Flags().StringArrayVar(&o.registries, "registry", nil,
+		"first add the registry with this `host` name to the node's upstreams (can be repeated)")
 	o.addFlags(cmd.Flags())
 
 	cmd.Flags().StringVar(&o.hostsDir, "hosts-dir", os.Getenv(engineconfig.HostsDirEnv),
@@ -127,6 +131,9 @@ func newSetup(a *app) *cobra.Command {
 		"with --mirror: registries whose images should be pulled through the node")
 	cmd.Flags().StringSliceVar(&o.given.Builtin, "builtin-upstreams", oci.BuiltinUpstreams(),
 		"with --mirror: the node's builtin_upstreams setting")
+	cmd.Flags().StringSliceVar(&o.given.ExplicitURL, "upstreams-with-url", nil,
+		"with --mirror: upstreams that have a url setting")
+	_ = cmd.Flags().MarkHidden("upstreams-with-url") // used by the Helm chart
 
 	cmd.MarkFlagsRequiredTogether("mirror", "upstreams")
 	for _, other := range []string{"fast-start", "hosts-dir", "mirror"} {
@@ -138,11 +145,37 @@ func newSetup(a *app) *cobra.Command {
 	return cmd
 }
 
-func (a *app) planSetup(ctx context.Context, name string, o setupOptions) (setupPlan, error) {
+// setup runs p2pctl setup for the named engine. The name may be empty if the command only adds registries to the node.
+func (a *app) setup(ctx context.Context, name string, o setupOptions) error {
+	switch {
+	case len(o.registries) > 0:
+		if err := a.addRegistries(ctx, name, o); err != nil {
+			return err
+		}
+	case name == "":
+		return usageError("specify an engine (%s), or --registry", strings.Join(engineNames(), ", "))
+	default:
+		plan, err := a.planSetup(ctx, name, o)
+		if err != nil {
+			return err
+		}
+		if err := a.setUp(ctx, name, plan, o.dryRun); err != nil {
+			return err
+		}
+	}
+
+	if name != "" && !o.undo && o.given.Address == "" {
+		a.reportUnmirrored(ctx, name, o)
+	}
+	return nil
+}
+
+// engine returns the named engine, with the paths and commands that the options specify.
+func (o setupOptions) engine(name string) (engineconfig.Engine, error) {
 	e := engineconfig.Engines()[slices.Index(engineNames(), name)]
 	if o.hostsDir != "" {
 		if e.Name != "containerd" {
-			return setupPlan{}, usageError("--hosts-dir is supported only for containerd")
+			return e, usageError("--hosts-dir is supported only for containerd")
 		}
 		e = engineconfig.HostsDir(o.hostsDir, o.socket)
 	}
@@ -152,18 +185,26 @@ func (a *app) planSetup(ctx context.Context, name string, o setupOptions) (setup
 		e.Reload = o.reload
 		e.HasCustomReload = true
 	}
+	return e, nil
+}
+
+func (a *app) planSetup(ctx context.Context, name string, o setupOptions) (setupPlan, error) {
+	e, err := o.engine(name)
+	if err != nil {
+		return setupPlan{}, err
+	}
 
 	switch {
 	case o.fastStart:
 		plan, err := a.fastStartSetup(ctx, e, o.given, o.reload, o.originals, o.undo)
 		if len(plan.changes) > 0 && e.MayQueryOtherDaemon() && !o.yes {
-			plan = a.withConfirmation(plan, "Running containers cannot be detected. Restart Docker now?")
+			plan.question = "Running containers cannot be detected. Restart Docker now?"
 		}
 		return plan, err
 	case o.originals != "":
 		return setupPlan{}, usageError("--original-layers requires --fast-start")
 	case o.proxy:
-		return a.proxySetup(ctx, e, o.undo, o.yes)
+		return a.proxySetup(ctx, e, o.given, o.undo, o.yes)
 	case o.containers:
 		return a.containersSetup(ctx, e, o.undo, o.yes)
 	}
@@ -185,17 +226,19 @@ type setupPlan struct {
 	changes []engineconfig.Change
 	apply   func(context.Context, []engineconfig.Change) error
 	effects []string
-	done    string                      // success message
-	routes  func() []engineconfig.Route // returns the routes detected by apply; may be nil
+	// question asks the user to confirm an engine restart before anything changes. It is "" if no consent is needed.
+	question string
+	done     string                      // success message
+	routes   func() []engineconfig.Route // returns the routes detected by apply; may be nil
 	// unreachable lists the upstreams that the farm cannot reach. failure is the error to report if an explicitly
 	// configured upstream is reachable from the engine but not from the farm, or if the farm would bypass that
 	// upstream's existing mirror.
 	unreachable []engineconfig.UnreachableUpstream
 	failure     error
 	skipped     []engineconfig.Route // registries skipped because they already have another mirror
-	// restartsDocker is true if the plan restarts Docker. If so, setup prints the plan's effects even if no files
+	// restarts is true if the plan restarts Docker or p2pd. If so, setup prints the plan's effects even if no files
 	// change.
-	restartsDocker bool
+	restarts bool
 }
 
 // mirrorSetup returns a plan that configures the engine to use the node as its mirror. If undo is set, the plan removes
@@ -211,7 +254,7 @@ func (a *app) mirrorSetup(
 
 		e, restart, err := e.PlanUndoRestart(ctx, changes)
 		plan := setupPlan{changes: changes, apply: e.Undo, done: e.Name + " has no mirror configured by p2pctl."}
-		return a.withRestart(plan, restart, yes), err
+		return withRestart(plan, restart, yes), err
 	}
 
 	m, err := a.mirror(ctx, given)
@@ -245,7 +288,7 @@ func (a *app) mirrorSetup(
 	}
 	plan.routes = func() []engineconfig.Route { return routes }
 
-	return a.withRestart(plan, restart, yes), err
+	return withRestart(plan, restart, yes), err
 }
 
 // reservePorts enables the service that reserves the registry's ports. Call it before configuring an engine to trust
@@ -329,38 +372,59 @@ func routesText(routes []engineconfig.Route) string {
 // setUp lists the files that the plan changes and its effects on the host, then applies the plan. If dryRun is set, it
 // prints a diff and changes nothing.
 func (a *app) setUp(ctx context.Context, name string, plan setupPlan, dryRun bool) error {
-	result := setupResult{Document: header, Engine: name, Changed: len(plan.changes) > 0 && !dryRun}
-	for _, c := range plan.changes {
+	a.describe(plan, dryRun)
+	if dryRun {
+		return cmp.Or(a.print(plan.result(name), plural(len(plan.changes), "file")+" would change.\n"), plan.failure)
+	}
+	return a.applyPlan(ctx, name, plan)
+}
+
+// result returns the JSON output that describes the plan before it is applied.
+func (p setupPlan) result(name string) setupResult {
+	result := setupResult{Document: header, Engine: name}
+	for _, c := range p.changes {
 		result.Diff += c.Diff()
 	}
-	if len(plan.changes) > 0 || plan.restartsDocker {
-		result.Effects = plan.effects
+	if len(p.changes) > 0 || p.restarts {
+		result.Effects = p.effects
+	}
+	return result
+}
+
+// describe prints the plan's files, or their diffs, and its effects. It prints nothing if the output format is JSON.
+func (a *app) describe(plan setupPlan, withDiffs bool) {
+	if a.output == "json" {
+		return
 	}
 
-	if a.output != "json" {
-		for _, c := range plan.changes {
-			if dryRun {
-				_, _ = fmt.Fprint(a.stdout, c.Diff())
-			} else {
-				_, _ = fmt.Fprintln(a.stdout, "changing", c.Path)
-			}
+	for _, c := range plan.changes {
+		if withDiffs {
+			_, _ = fmt.Fprint(a.stdout, c.Diff())
+		} else {
+			_, _ = fmt.Fprintln(a.stdout, "changing", c.Path)
 		}
-		for _, effect := range result.Effects {
-			_, _ = fmt.Fprintln(a.stdout, "*", effect)
+	}
+	for _, effect := range plan.result("").Effects {
+		_, _ = fmt.Fprintln(a.stdout, "*", effect)
+	}
+}
+
+// applyPlan asks the plan's question, applies the plan and prints the result.
+func (a *app) applyPlan(ctx context.Context, name string, plan setupPlan) error {
+	if plan.question != "" {
+		if err := a.confirm(ctx, plan.question); err != nil {
+			return err
 		}
 	}
-
-	files := plural(len(plan.changes), "file")
-	if dryRun {
-		return cmp.Or(a.print(result, files+" would change.\n"), plan.failure)
-	}
-
 	if err := plan.apply(ctx, plan.changes); err != nil {
 		return err
 	}
 
+	result := plan.result(name)
+	result.Changed = len(plan.changes) > 0
 	result.Registries = plan.allRoutes()
-	summary := files + " changed."
+
+	summary := plural(len(plan.changes), "file") + " changed."
 	if plan.failure == nil {
 		summary += " " + plan.done
 	}
@@ -368,7 +432,7 @@ func (a *app) setUp(ctx context.Context, name string, plan setupPlan, dryRun boo
 }
 
 // mirror returns the mirror settings for setup. It uses the command-line settings if --mirror was specified, and
-// queries the node otherwise.
+// queries the node otherwise. In that case, it adds the upstreams in given.Pending.
 func (a *app) mirror(ctx context.Context, given engineconfig.Mirror) (engineconfig.Mirror, error) {
 	if given.Address != "" {
 		given.NotRunning = true
@@ -389,5 +453,5 @@ func (a *app) mirror(ctx context.Context, given engineconfig.Mirror) (engineconf
 		return probes.Upstreams
 	})
 	m.LocalProblem = func(registry string) string { return problems()[registry] }
-	return m, err
+	return m.Adding(given.Pending), err
 }

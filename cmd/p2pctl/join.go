@@ -438,6 +438,7 @@ func (a *app) setUpEngines(ctx context.Context, engines []engineconfig.Engine, o
 		if ctx.Err() != nil {
 			return errors.Join(append(failures, ctx.Err())...)
 		}
+		a.reportUnmirrored(ctx, e.Name, o.setupOptions)
 	}
 	if len(failures) > 0 {
 		return errors.Join(failures...)

@@ -15,3 +15,14 @@ func TestExistingMirrorAdviceMentionsCredentials(t *testing.T) {
 		}
 	}
 }
+
+// A _default mirror applies to both names of Docker Hub, which share one entry in p2pd.yaml.
+func TestExistingMirrorAdviceListsDockerHubOnce(t *testing.T) {
+	got := existingMirrorsText("containerd", []engineconfig.ExistingMirror{
+		{Registry: "docker.io", URL: "https://corp"},
+		{Registry: "registry-1.docker.io", URL: "https://corp"},
+	})
+	if strings.Count(got, `"docker.io":`) != 2 || strings.Contains(got, `"registry-1.docker.io":`) {
+		t.Errorf("advice = %s; want one entry for docker.io in each of the two alternatives", got)
+	}
+}

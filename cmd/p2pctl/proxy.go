@@ -16,30 +16,32 @@ import (
 
 // proxySetup returns a plan that configures Docker's mirror and registry proxy. If undo is set, the plan removes the
 // proxy but keeps the mirror. If yes is set, Docker restarts without confirmation.
-func (a *app) proxySetup(ctx context.Context, e engineconfig.Engine, undo, yes bool) (setupPlan, error) {
+func (a *app) proxySetup(
+	ctx context.Context, e engineconfig.Engine, given engineconfig.Mirror, undo, yes bool,
+) (setupPlan, error) {
 	if e.Name != "docker" {
 		return setupPlan{}, usageError("--proxy is supported only for docker")
 	}
 
-	mayRestart := func(ctx context.Context, proxy engineconfig.ProxyPlan) error {
+	question := func(proxy engineconfig.ProxyPlan) string {
 		if yes || !proxy.RestartsDocker {
-			return nil
+			return ""
 		}
-		return a.confirm(ctx, "Restart Docker now?")
+		return "Restart Docker now?"
 	}
 
 	if undo {
 		proxy, err := e.PlanProxyUndo(ctx)
-		apply := func(ctx context.Context, _ []engineconfig.Change) error {
-			if err := mayRestart(ctx, proxy); err != nil {
-				return err
-			}
-			return e.UndoProxy(ctx, proxy)
-		}
-		return setupPlan{changes: proxy.Changes, apply: apply, effects: proxy.Effects, done: "The proxy is off."}, err
+		return setupPlan{
+			changes:  proxy.Changes,
+			apply:    func(ctx context.Context, _ []engineconfig.Change) error { return e.UndoProxy(ctx, proxy) },
+			effects:  proxy.Effects,
+			question: question(proxy),
+			done:     "The proxy is off.",
+		}, err
 	}
 
-	m, err := a.mirror(ctx, engineconfig.Mirror{})
+	m, err := a.mirror(ctx, given)
 	if err != nil {
 		return setupPlan{}, err
 	}
@@ -48,7 +50,7 @@ func (a *app) proxySetup(ctx context.Context, e engineconfig.Engine, undo, yes b
 		return plan, err
 	}
 	if plan.failure != nil && !engineconfig.UsesProxy() { // fail now, or the retry would restart Docker again
-		return plan, fmt.Errorf("nothing has changed: %w", plan.failure)
+		return plan, fmt.Errorf("the proxy was not enabled: %w", plan.failure)
 	}
 
 	proxy, err := e.PlanProxy(ctx, m)
@@ -71,13 +73,12 @@ func (a *app) proxySetup(ctx context.Context, e engineconfig.Engine, undo, yes b
 	var routes []engineconfig.Route
 	plan.changes = slices.Concat(proxy.Changes, mirror)
 	plan.effects = proxy.Effects
+	plan.restarts = proxy.RestartsDocker
+	plan.question = question(proxy)
 	plan.done = "docker now pulls through the proxy."
 	plan.routes = func() []engineconfig.Route { return routes }
 
 	plan.apply = func(ctx context.Context, _ []engineconfig.Change) error {
-		if err := mayRestart(ctx, proxy); err != nil {
-			return err
-		}
 		if err := e.ApplyProxy(ctx, m, proxy); err != nil {
 			return err
 		}
@@ -90,7 +91,7 @@ func (a *app) proxySetup(ctx context.Context, e engineconfig.Engine, undo, yes b
 		return err
 	}
 
-	return a.withRestart(plan, restart, yes), err
+	return withRestart(plan, restart, yes), err
 }
 
 // confirm asks a question on the terminal, and returns an error unless the user answers yes.

@@ -46,3 +46,31 @@ func TestSetupLinksToGuideIfAnotherMirrorExists(t *testing.T) {
 			code, got, want)
 	}
 }
+
+// The Helm chart mirrors registry-1.docker.io, unless that would bypass an existing mirror that the operator has not
+// made a decision about.
+func TestSetupInPodMirrorsDockerHubAlias(t *testing.T) {
+	existing := httptest.NewServer(http.NotFoundHandler())
+	defer existing.Close()
+	withMirror := fmt.Sprintf("[host.%q]\n", existing.URL)
+
+	for name, c := range map[string]struct {
+		defaults, flags string
+		want            bool
+	}{
+		"no mirror":       {"", "", true},
+		"existing mirror": {withMirror, "", false},
+		"explicit URL":    {withMirror, "--upstreams-with-url=docker.io", true},
+	} {
+		args := strings.Fields("setup containerd --dry-run --mirror=127.0.0.1:5000 --upstreams=docker.io " + c.flags)
+		args = append(args, "--hosts-dir", hostsDirWithDefault(t, c.defaults))
+
+		var out strings.Builder
+		code := run(t.Context(), args, &out, &out)
+
+		if got := strings.Contains(out.String(), "/registry-1.docker.io/hosts.toml"); code != 0 || got != c.want {
+			t.Errorf("%s: setup exited with code %d and mirrors the alias: %v; want code 0 and %v\n%s",
+				name, code, got, c.want, &out)
+		}
+	}
+}

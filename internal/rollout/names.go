@@ -39,6 +39,9 @@ func (o *Operator) parseName(text string) (image oci.Image, short string, err er
 		if _, digest, found := strings.Cut(full, "@"); found && len(digest) < len("sha256:123456") {
 			err = errors.New("a digest must have at least six hex digits")
 		}
+		if errors.Is(err, oci.ErrNameUnknown) {
+			err = fmt.Errorf("%w; if you trust this registry, run p2pctl setup --registry HOST on all hosts", err)
+		}
 		return image, "", fmt.Errorf("%w image %.200q: %w", imageapi.ErrInvalid, text, err)
 	}
 

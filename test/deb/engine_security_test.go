@@ -16,6 +16,7 @@ import (
 )
 
 const (
+	hubAlias      = "registry-1.docker.io"
 	hubHostsFile  = "/etc/docker/certs.d/docker.io/hosts.toml"
 	dockerRestart = "systemctl reset-failed docker; systemctl restart docker"
 )
@@ -57,17 +58,17 @@ type engineCase struct {
 func TestSetupPreservesEngineSecurity(t *testing.T) {
 	t.Parallel()
 	onlyHub := []string{"docker.io"}
-	both := []string{"docker.io", "ghcr.io"}
+	all := []string{"docker.io", hubAlias, "ghcr.io"}
 
 	for _, c := range []engineCase{
-		{name: "docker29", engine: "docker", install: withStore(docker29, true), farm: both, inCI: true},
+		{name: "docker29", engine: "docker", install: withStore(docker29, true), farm: all, inCI: true},
 		{name: "docker29-classic", engine: "docker", install: withStore(docker29, false), farm: onlyHub, inCI: true},
 		{name: "docker26", engine: "docker", install: withStore(docker26, true), farm: onlyHub},
 		{name: "docker26-classic", engine: "docker", install: withStore(docker26, false), farm: onlyHub},
 		{name: "docker20", engine: "docker", install: withStore(docker20, false), farm: onlyHub, needsRestart: true},
-		{name: "containerd1.7", engine: "containerd", install: docker26 + runCRI, farm: both},
-		{name: "containerd2", engine: "containerd", install: docker29 + runCRI, farm: both},
-		{name: "podman", engine: "podman", install: installPodman, farm: both},
+		{name: "containerd1.7", engine: "containerd", install: docker26 + runCRI, farm: all},
+		{name: "containerd2", engine: "containerd", install: docker29 + runCRI, farm: all},
+		{name: "podman", engine: "podman", install: installPodman, farm: all},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			if !c.inCI {
@@ -87,7 +88,8 @@ func TestSetupPreservesEngineSecurity(t *testing.T) {
 			if c.engine == "docker" {
 				e.host.run("systemctl start p2pd && " + proxyOn + " --reload-timeout 3m")
 				e.checkProxyIntercepts(t)
-				e.checkState(t, "proxy", "true", both)
+				e.host.run("! grep " + hubAlias + " /etc/p2pd-proxy/proxy.json") // the entry for docker.io covers it
+				e.checkState(t, "proxy", "true", all)
 				e.checkState(t, "proxy and node stopped", "systemctl stop p2pd", nil)
 				e.host.run("systemctl reset-failed docker; " + proxyOn + " --undo")
 			}
@@ -217,6 +219,10 @@ func (e *attackedEngine) checkImages(t *testing.T, mirrored []string) {
 		uploads[name] = upload{addImage(t, registry, repo, "1", e.seed), name + "/" + repo + ":1", repo, registry}
 	}
 
+	alias := e.addPublic(t, "docker.io")
+	alias.name = strings.Replace(alias.name, "docker.io", hubAlias, 1)
+	uploads[hubAlias] = alias
+
 	for name, u := range uploads {
 		id, err := e.pull(u.name)
 		check(t, err)
@@ -276,9 +282,10 @@ func (e *attackedEngine) checkRejectsImpostor(t *testing.T) {
 		}
 
 		e.impostor.switchTo(a)
-		for _, registry := range []string{"docker.io", "ghcr.io"} {
-			_, err := e.pull(e.addPublic(t, registry).name)
-			checkRejected("pull from "+registry, err)
+		fromHub, fromOther := e.addPublic(t, "docker.io"), e.addPublic(t, "ghcr.io")
+		for _, image := range []string{fromHub.name, hubAlias + "/" + fromHub.repo + ":1", fromOther.name} {
+			_, err := e.pull(image)
+			checkRejected("pull of "+image, err)
 		}
 		if e.name == "docker" {
 			checkRejected("build", e.build(e.addPublic(t, "docker.io").name))

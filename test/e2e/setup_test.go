@@ -143,7 +143,7 @@ func TestSetupConfiguresAndRestoresDocker(t *testing.T) {
 
 	s.run(docLines(t, "docker.md", "sudo (p2pctl setup docker$|docker pull alpine)"),
 		"^docker.io +only public images use the farm: .*--proxy$",
-		`^\S+ and 10 more +all pulls bypass the farm: .*only for Docker Hub.*--proxy$`, "^2 files changed")
+		`^\S+ and 11 more +all pulls bypass the farm: .*only for docker.io.*--proxy$`, "^2 files changed")
 	s.awaitServed()
 
 	s.run("p2pctl setup docker --reload false; stat -c '%a %u %g'"+file, "^0 files changed", "^640 12 34$")

@@ -40,6 +40,18 @@ func TestChartRendersReproduciblyWithAllValuesSet(t *testing.T) {
 	}
 }
 
+// Setup runs before the node, so the chart must tell it which upstreams have a url. Otherwise, an existing mirror would
+// keep registry-1.docker.io from being mirrored.
+func TestChartListsUpstreamsWithURL(t *testing.T) {
+	out, err := helm(t, "template", "pullonce", chart, "--set", "servers.allowAnyNode=true", "--set-json",
+		`config.upstreams={"docker.io": {"url": "https://mirror.example"}, "own.example": {}}`)
+	must(t, err)
+
+	if !strings.Contains(out, "--upstreams-with-url=docker.io\n") || strings.Contains(out, "with-url=own.example") {
+		t.Errorf("rendered manifests must pass only docker.io to --upstreams-with-url:\n%s", out)
+	}
+}
+
 // Servers prefer nodes that already hold server data. The chart adds this preference to any user-supplied affinity.
 func TestChartMergesServerAffinity(t *testing.T) {
 	const userAffinity = "servers.affinity.nodeAffinity.preferredDuringSchedulingIgnoredDuringExecution[0].weight=7"

@@ -197,36 +197,37 @@ func checkRegistries(
 		report(Notice, r)
 	}
 
-	known := slices.Concat(m.Upstreams, m.Builtin, []string{m.HostedPrefix})
-	for _, registry := range inUse {
-		host, _, _ := strings.Cut(registry, ":")
-		if slices.Contains(known, registry) || host == m.HostedPrefix {
-			continue
-		}
-
+	for _, registry := range m.Unmirrored(inUse) {
 		results = append(results, Result{
 			engine, Notice, registry + ": not mirrored, but the engine has images from this registry",
-			unmirroredHint(engine, m, registry),
+			UnmirroredHint(engine, m, registry),
 		})
 	}
 	return results
 }
 
-// unmirroredHint explains how to pull from a registry through the farm.
-func unmirroredHint(engine string, m engineconfig.Mirror, registry string) string {
+// UnmirroredHint explains how to pull a registry's images, including private images, through the farm. Any user who can
+// pull an image can make the engine list a malicious registry, so the command for adding a registry has a placeholder
+// instead of the name.
+func UnmirroredHint(engine string, m engineconfig.Mirror, registry string) string {
+	if oci.SameRegistry(registry, oci.DockerHub) {
+		return "this is another name for Docker Hub; use docker.io in image names instead"
+	}
 	for _, name := range m.Upstreams {
 		if m.Aliases[name] == registry {
 			return pullAdvice(m, name)
 		}
 	}
 
-	setup := engine
-	if engine == "docker" && engineconfig.UsesProxy() {
-		setup += " --proxy"
+	const format = "to cache images from a registry that you trust, run sudo p2pctl setup %s --registry HOST on all " +
+		"hosts, starting with the servers; for %s, see /usr/share/doc/pullonce/own-images.md"
+	switch engine {
+	case "docker":
+		return fmt.Sprintf(format, "docker --proxy", "a private CA or an insecure registry")
+	case "containerd":
+		return fmt.Sprintf(format, engine, "a private CA or an insecure registry")
 	}
-	return fmt.Sprintf(
-		"if you trust the registry, add %q: {} to upstreams in p2pd.yaml on all hosts, and run p2pctl setup %s; "+
-			`if it does not use TLS, see "An insecure registry" in engines.md instead`, registry, setup)
+	return fmt.Sprintf(format, engine, "private images, which need a further step with "+engine)
 }
 
 func pullAdvice(m engineconfig.Mirror, alias string) string {

@@ -79,3 +79,31 @@ func TestDoctorInPodLinksToKubernetesGuide(t *testing.T) {
 		}
 	}
 }
+
+// p2pd does not start if an alias of Docker Hub is an upstream, so doctor must not suggest adding one.
+func TestDoctorNeverSuggestsDockerHubAlias(t *testing.T) {
+	m := engineconfig.Mirror{Address: "127.0.0.1:5000", Upstreams: []string{"docker.io"}}
+
+	if got := checkRegistries("docker", m, nil, []string{"registry-1.docker.io"}); len(got) > 0 {
+		t.Errorf("results for images from registry-1.docker.io = %+v; want none", got)
+	}
+
+	got := checkRegistries("docker", m, nil, []string{"registry.hub.docker.com"})
+	if len(got) != 1 || !strings.Contains(got[0].Hint, "use docker.io") {
+		t.Errorf("results for images from registry.hub.docker.com = %+v; want advice to use docker.io", got)
+	}
+}
+
+// Any user who can pull can put a registry name among the engine's images, so the suggested command has a placeholder.
+func TestDoctorSuggestsCommandToAddRegistry(t *testing.T) {
+	m := engineconfig.Mirror{Address: "127.0.0.1:5000", Upstreams: []string{"docker.io"}}
+	for engine, want := range map[string]string{
+		"docker":     "p2pctl setup docker --proxy --registry HOST",
+		"containerd": "p2pctl setup containerd --registry HOST",
+	} {
+		got := checkRegistries(engine, m, nil, []string{"planted.example"})
+		if len(got) != 1 || !strings.Contains(got[0].Hint, want) || strings.Contains(got[0].Hint, "planted") {
+			t.Errorf("results for %s = %+v; want a hint with %q that omits the registry's name", engine, got, want)
+		}
+	}
+}

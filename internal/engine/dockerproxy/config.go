@@ -75,7 +75,7 @@ func ReadConfig(dir string) (Config, error) {
 // Address returns the host:port that dockerd connects to for a registry such as docker.io.
 func Address(registry string) string {
 	if registry == oci.DockerHub {
-		registry = "registry-1.docker.io"
+		registry = oci.DockerHubHost
 	}
 	if _, _, err := net.SplitHostPort(registry); err == nil {
 		return registry

@@ -57,7 +57,7 @@ func PlanContainersUndo(path string) (Change, error) {
 // ApplyToNode writes c to the node's configuration file, restarts the node if it is running, and calls check. If the
 // restart or the check fails, it restores the file and restarts the node again.
 func ApplyToNode(ctx context.Context, c Change, check func(context.Context) error) error {
-	if err := c.write(); err != nil {
+	if _, err := writeAll([]Change{c}); err != nil {
 		return err
 	}
 

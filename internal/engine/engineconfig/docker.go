@@ -137,7 +137,7 @@ func (i dockerInfo) noHostsFileReason(e Engine, m Mirror, registry string) strin
 	case i.isSnap():
 		return errSnap.Error()
 	case !i.pullsWithHostsFiles():
-		return "this Docker installation supports mirrors only for Docker Hub; " + proxyAdvice
+		return "this Docker installation supports mirrors only for docker.io; " + proxyAdvice
 	case !isFromSetup(own.Text, m):
 		return ""
 	case e.isProxied(i, registry) && !hasDefault: // with a hosts.toml, Docker would first try the mirror anonymously
@@ -175,7 +175,7 @@ func inspectDocker(ctx context.Context, e Engine, m Mirror) (prober, error) {
 		route := dockerRoute(ctx, e, info, m, registry)
 		if route.Coverage == BypassesFarm && !route.NeedsSetup && info.isInsecure(ctx, m, registry) {
 			route.Reason = "registries listed in insecure-registries cannot use a mirror or the proxy; " +
-				`see "An insecure registry" in engines.md`
+				`see "Insecure registries" in own-images.md`
 		}
 		return route
 	}

@@ -29,14 +29,15 @@ func mirroredRegistries(e Engine) string {
 
 // Setup writes a hosts.toml for each upstream, unless the file would override Docker's insecure-registries setting.
 func TestSetupWritesHostsFiles(t *testing.T) {
+	const all = "docker.io ghcr.io quay.io registry-1.docker.io"
 	for _, c := range []struct{ engine, file, text, want string }{
-		{"containerd", "config.toml", "", "docker.io ghcr.io quay.io"},
-		{"docker", "daemon.json", "{}", "docker.io ghcr.io quay.io"},
-		{"docker", "daemon.json", `{"insecure-registries": ["quay.io"]}`, "docker.io ghcr.io"},
+		{"containerd", "config.toml", "", all},
+		{"docker", "daemon.json", "{}", all},
+		{"docker", "daemon.json", `{"insecure-registries": ["quay.io"]}`, "docker.io ghcr.io registry-1.docker.io"},
 		{"docker", "daemon.json", `{"insecure-registries": ["192.0.2.0/24"]}`, "docker.io"},
-		{"docker", "certs.d/quay.io/ca.crt", "", "docker.io ghcr.io quay.io"},
-		{"docker", "certs.d/_default/hosts.toml", "[host.a]", "docker.io ghcr.io quay.io"},
-		{"docker", "certs.d/docker.io/hosts.toml", "[host.a]", "docker.io ghcr.io quay.io"},
+		{"docker", "certs.d/quay.io/ca.crt", "", all},
+		{"docker", "certs.d/_default/hosts.toml", "[host.a]", all},
+		{"docker", "certs.d/docker.io/hosts.toml", "[host.a]", all},
 	} {
 		e, _ := engineWith(t, c.engine, c.file, c.text)
 		apply(t, e, everyRegistry)
@@ -65,15 +66,15 @@ func TestSetupTreatsBuiltinUpstreamsAsOptional(t *testing.T) {
 
 	e, _ := engineWith(t, "containerd", "certs.d/ghcr.io/hosts.toml", "invalid")
 	apply(t, e, m)
-	if got, want := mirroredRegistries(e), "docker.io quay.io"; got != want {
+	if got, want := mirroredRegistries(e), "docker.io quay.io registry-1.docker.io"; got != want {
 		t.Errorf("mirrored registries with an invalid hosts.toml for ghcr.io = %q; want %q", got, want)
 	}
 
 	e, _ = engineWith(t, "podman", "registries.conf", "[[registry]]\nprefix = 'ghcr.io'\nblocked = true")
 	changes, err := e.Plan(t.Context(), m)
 	must(t, err)
-	if text := changes[0].After.Text; strings.Count(text, "prefix =") != 2 || !strings.Contains(text, "5000/quay.io") {
-		t.Errorf("Podman configuration with ghcr.io blocked = %q; want only docker.io and quay.io", text)
+	if text := changes[0].After.Text; strings.Count(text, "prefix =") != 3 || !strings.Contains(text, "5000/quay.io") {
+		t.Errorf("Podman configuration with ghcr.io blocked = %q; want only Docker Hub and quay.io", text)
 	}
 
 	manual := HostsDir(t.TempDir(), "")

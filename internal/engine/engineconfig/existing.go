@@ -27,12 +27,15 @@ type ExistingMirror struct {
 	BlocksSetup bool
 }
 
+// Upstream returns the key in the node's "upstreams" setting that applies to the registry.
+func (x ExistingMirror) Upstream() string { return oci.CanonicalUpstream(x.Registry) }
+
 // KeepSetting returns a YAML entry for the node's "upstreams" setting that makes the farm download from the mirror.
 func (x ExistingMirror) KeepSetting() string {
 	if x.CAFile != "" {
-		return fmt.Sprintf("%q: {url: %q, ca_file: %q}", x.Registry, x.URL, x.CAFile)
+		return fmt.Sprintf("%q: {url: %q, ca_file: %q}", x.Upstream(), x.URL, x.CAFile)
 	}
-	return fmt.Sprintf("%q: {url: %q}", x.Registry, x.URL)
+	return fmt.Sprintf("%q: {url: %q}", x.Upstream(), x.URL)
 }
 
 // BypassSetting returns a YAML entry for the node's "upstreams" setting that makes the farm download directly from the
@@ -40,7 +43,7 @@ func (x ExistingMirror) KeepSetting() string {
 func (x ExistingMirror) BypassSetting() string {
 	// Omit the default port, because Docker Hub's default auth_realm applies only to a URL without a port.
 	host := strings.TrimSuffix(dockerproxy.Address(x.Registry), ":443")
-	return fmt.Sprintf("%q: {url: %q}", x.Registry, "https://"+host)
+	return fmt.Sprintf("%q: {url: %q}", x.Upstream(), "https://"+host)
 }
 
 // ExistingMirrors returns the responsive mirrors that the engine would stop using after it switches to m, at most one
@@ -60,7 +63,7 @@ func (e Engine) ExistingMirrors(
 		hasFix := slices.ContainsFunc(unreachable, func(u UnreachableUpstream) bool {
 			return u.Registry == registry && u.Fix != ""
 		})
-		if hasFix || slices.Contains(m.ExplicitURL, registry) {
+		if hasFix || m.hasExplicitURL(registry) {
 			continue
 		}
 		if route := p.expect(registry); route.Coverage == BypassesFarm && !route.NeedsSetup && !withProxy {
@@ -69,7 +72,9 @@ func (e Engine) ExistingMirrors(
 
 		checks.Go(func() {
 			x, works := p.settings(registry).existingMirror(ctx, registry)
-			if works && !m.NeedsPeers && !m.NotRunning {
+			// An unattended installation must be able to set up the upstreams, but can do without Docker Hub's alias.
+			isUnattended := m.NeedsPeers || m.NotRunning
+			if works && (!isUnattended || registry == oci.DockerHubHost) {
 				usesNode := e.retryProbe(func() error { return p.probe(ctx, m, registry) }) == nil
 				x.BlocksSetup = !usesNode
 			}

@@ -72,8 +72,8 @@ func TestDaemonJSONWithByteOrderMark(t *testing.T) {
 	e, path := engineWith(t, "docker", daemonFile, original)
 
 	apply(t, e, mirror)
-	if got := mirroredRegistries(e); got != "docker.io" {
-		t.Errorf("setup wrote hosts.toml for %q; want only docker.io, because ghcr.io is insecure", got)
+	if got := mirroredRegistries(e); got != "docker.io registry-1.docker.io" {
+		t.Errorf("setup wrote hosts.toml for %q; want only Docker Hub, because ghcr.io is insecure", got)
 	}
 
 	undo(t, e)

@@ -199,6 +199,12 @@ func ServiceState(ctx context.Context) string {
 	return unit["ActiveState"] + " (" + unit["Result"] + ")"
 }
 
+// IsServiceStopped reports whether p2pd.service is installed, but is neither running nor starting.
+func IsServiceStopped(ctx context.Context) bool {
+	state, _, _ := strings.Cut(ServiceState(ctx), " ")
+	return state == "inactive" || state == "failed"
+}
+
 // ServiceEnvironment returns the variables that systemd gives p2pd.service, in the same format as os.Environ.
 func ServiceEnvironment(ctx context.Context) ([]string, error) {
 	env, err := unitEnvironment(ctx, "p2pd.service", "")

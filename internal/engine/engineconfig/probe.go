@@ -209,7 +209,8 @@ func (m Mirror) hasSeen(ctx context.Context, registry, path string) (bool, error
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
 
-	request, err := http.NewRequestWithContext(ctx, http.MethodGet, m.url()+"/"+path+"?ns="+registry, http.NoBody)
+	query := m.url() + "/" + path + "?ns=" + oci.CanonicalUpstream(registry)
+	request, err := http.NewRequestWithContext(ctx, http.MethodGet, query, http.NoBody)
 	if err != nil {
 		return false, err
 	}

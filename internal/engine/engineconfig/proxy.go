@@ -16,6 +16,7 @@ import (
 	"strings"
 
 	"github.com/BurntSushi/toml"
+	"golang.org/x/net/http/httpproxy"
 
 	"github.com/pullonce/pullonce/internal/engine/dockerproxy"
 	"github.com/pullonce/pullonce/internal/oci"
@@ -115,7 +116,9 @@ func (e Engine) PlanProxy(ctx context.Context, m Mirror) (plan ProxyPlan, err er
 	}
 
 	addresses := []string{dockerproxy.Address(m.HostedPrefix)}
-	for _, name := range m.all() {
+	// The proxy identifies a registry by its address, so the entry for Docker Hub also handles the alias. With a second
+	// entry, the proxy would choose one of the two at random, and could lose Docker Hub's CA certificates.
+	for _, name := range m.Skip(oci.DockerHubHost).all() {
 		if registry, err := e.proxiedRegistry(ctx, info, m, name); err == nil {
 			config.Registries[name] = registry
 			addresses = append(addresses, dockerproxy.Address(name))
@@ -450,7 +453,11 @@ func (e Engine) planHostsFiles(info dockerInfo) (changes []Change) {
 		return nil
 	}
 
-	for _, name := range info.withHostsFile(e, m, m.Builtin) {
+	if len(info.hosts(e).settings(m, oci.DockerHubHost, httpproxy.Config{}).mirrors) > 0 {
+		m = m.Skip(oci.DockerHubHost) // the proxy's configuration does not record whether setup skipped the alias
+	}
+
+	for _, name := range info.withHostsFile(e, m, m.all()) {
 		if c, err := info.hosts(e).planHost(name, m); err == nil && c.Before != c.After {
 			changes = append(changes, c)
 		}

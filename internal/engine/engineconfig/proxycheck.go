@@ -57,6 +57,7 @@ func (e Engine) CheckProxy(ctx context.Context, m Mirror) error {
 
 // isProxied reports whether the proxy forwards dockerd's pulls from a registry to the node.
 func (e Engine) isProxied(info dockerInfo, registry string) bool {
+	registry = oci.CanonicalUpstream(registry)
 	if e.plannedProxy != nil {
 		_, isListed := e.plannedProxy.Registries[registry]
 		return isListed
@@ -82,7 +83,7 @@ func (e Engine) proxyRoutes(ctx context.Context, info dockerInfo, m Mirror) func
 			return Route{Registry: registry, Coverage: ThroughFarm, NeedsSetup: isOutdated}
 		}
 
-		if _, err := e.proxiedRegistry(ctx, info, m, registry); err != nil {
+		if _, err := e.proxiedRegistry(ctx, info, m, oci.CanonicalUpstream(registry)); err != nil {
 			route.Reason = "the proxy does not intercept this registry because " + err.Error()
 		} else {
 			route.Reason = "the proxy is not handling pulls from this registry; run p2pctl setup docker --proxy again"

@@ -34,6 +34,8 @@ type Mirror struct {
 	// Builtin lists the upstreams that the node mirrors by default. The host might not use them at all, so Plan skips
 	// any that conflict with the engine's settings, and Check does not require them.
 	Builtin []string
+	// Pending lists the entries of Upstreams that the node will mirror only after a restart. See Adding.
+	Pending []string
 	// Aliases maps each upstream alias to its registry host.
 	Aliases map[string]string
 	// ExplicitURL lists the upstreams for which the operator has set a url.
@@ -48,12 +50,31 @@ type Mirror struct {
 	// LocalProblem, if non-nil, returns the reason why this node cannot reach an upstream directly, or "".
 	LocalProblem func(registry string) string
 
-	skipsDockerHub bool // see Skip
+	skipsDockerHub, skipsHubHost bool // see Skip
 }
 
-// all returns Upstreams followed by Builtin, without duplicates.
+// all returns the registry names that an engine should pull through the node: Upstreams followed by Builtin, without
+// duplicates. Engines treat oci.DockerHubHost as a separate registry, so all includes it along with Docker Hub. Like a
+// built-in upstream, that name is not required. It has no settings of its own in the node or the proxy.
 func (m Mirror) all() []string {
-	return slices.Concat(m.Upstreams, slices.DeleteFunc(slices.Clone(m.Builtin), m.requires))
+	names := slices.Concat(m.Upstreams, slices.DeleteFunc(slices.Clone(m.Builtin), m.requires))
+	if slices.Contains(names, oci.DockerHub) && !m.skipsHubHost {
+		names = append(names, oci.DockerHubHost)
+	}
+	return names
+}
+
+// hasExplicitURL reports whether the operator has set the url from which the node downloads a registry's images.
+func (m Mirror) hasExplicitURL(registry string) bool {
+	return slices.Contains(m.ExplicitURL, oci.CanonicalUpstream(registry))
+}
+
+// Unmirrored returns the given registries that the node does not serve. See Engine.ImageRegistries.
+func (m Mirror) Unmirrored(registries []string) []string {
+	return slices.DeleteFunc(slices.Clone(registries), func(registry string) bool {
+		host, _, _ := strings.Cut(registry, ":")
+		return slices.Contains(m.all(), registry) || host == m.HostedPrefix
+	})
 }
 
 func (m Mirror) requires(upstream string) bool { return slices.Contains(m.Upstreams, upstream) }

@@ -20,6 +20,8 @@ func TestSetupCopiesSigstoreSettingsToMirror(t *testing.T) {
         use-sigstore-attachments: true
     127.0.0.1:5000/ghcr.io/team:
         use-sigstore-attachments: false
+    127.0.0.1:5000/registry-1.docker.io:
+        use-sigstore-attachments: true
 `)
 
 	undo(t, e)

@@ -137,8 +137,9 @@ func TestSetupRecognizesLoopbackAliases(t *testing.T) {
 			}
 
 			checkFile(t, path, text)
-			if file, _ := read(dropInOf(e)); strings.Count(file.Text, ":5000") > 1 {
-				t.Errorf("%s configuration lists the node more than once:\n%s", c.engine, file.Text)
+			file, _ := read(dropInOf(e))
+			if strings.Count(file.Text, ":5000") > strings.Count(file.Text, "prefix =") {
+				t.Errorf("%s configuration lists the node more than once for a registry:\n%s", c.engine, file.Text)
 			}
 
 			undo(t, e)

@@ -40,8 +40,8 @@ type UnreachableUpstream struct {
 }
 
 // CheckUpstreams returns the registries that the engine would pull through m but that the farm cannot reach. Built-in
-// upstreams are checked only if the engine has custom settings for them. withProxy indicates that Docker's registry
-// proxy is about to be enabled.
+// upstreams are checked only if the engine has custom settings for them, and pending upstreams are not checked.
+// withProxy indicates that Docker's registry proxy is about to be enabled.
 func (e Engine) CheckUpstreams(ctx context.Context, m Mirror, withProxy bool) ([]UnreachableUpstream, error) {
 	if m.NotRunning {
 		return nil, nil
@@ -55,6 +55,9 @@ func (e Engine) CheckUpstreams(ctx context.Context, m Mirror, withProxy bool) ([
 	found := make([]UnreachableUpstream, len(m.all()))
 	var checks sync.WaitGroup
 	for i, registry := range m.all() {
+		if slices.Contains(m.Pending, registry) {
+			continue
+		}
 		if withProxy || p.expect(registry).Coverage != BypassesFarm {
 			checks.Go(func() { found[i] = p.checkUpstream(ctx, m, registry) })
 		}
@@ -69,7 +72,8 @@ func (p prober) checkUpstream(ctx context.Context, m Mirror, registry string) Un
 	fix := ""
 	if !m.NeedsPeers {
 		settings := p.settings(registry)
-		settings.nodeHasURL = slices.Contains(m.ExplicitURL, registry)
+		// Docker Hub is in m.Upstreams even if p2pd.yaml does not list it.
+		settings.isListed = m.hasExplicitURL(registry) || (m.requires(registry) && registry != oci.DockerHub)
 		fix = settings.fix(ctx, registry)
 	}
 	if fix == "" && !m.requires(registry) {
@@ -78,7 +82,7 @@ func (p prober) checkUpstream(ctx context.Context, m Mirror, registry string) Un
 
 	cause := ""
 	if fix != "" && m.LocalProblem != nil { // a local problem delays every pull, even if peers can reach the registry
-		cause = m.LocalProblem(registry)
+		cause = m.LocalProblem(oci.CanonicalUpstream(registry))
 	}
 	if cause == "" {
 		err := m.checkReachable(ctx, registry)
@@ -146,6 +150,7 @@ func (m Mirror) Skip(registry string) Mirror {
 	m.Upstreams = slices.DeleteFunc(slices.Clone(m.Upstreams), isSkipped)
 	m.Builtin = slices.DeleteFunc(slices.Clone(m.Builtin), isSkipped)
 	m.skipsDockerHub = m.skipsDockerHub || registry == oci.DockerHub
+	m.skipsHubHost = m.skipsHubHost || registry == oci.DockerHubHost
 	return m
 }
 
@@ -155,8 +160,8 @@ type registrySettings struct {
 	mirrors []string // mirror URLs, excluding the node
 	// caFile returns the path of the CA for a host:port, or "".
 	caFile func(host string) string
-	// nodeHasURL indicates that p2pd.yaml already sets a url for the registry.
-	nodeHasURL bool
+	// isListed indicates that p2pd.yaml already has an entry for the registry.
+	isListed bool
 }
 
 // mirrorCAPath is the suggested location for the CA certificate of a mirror.
@@ -194,10 +199,10 @@ func (s registrySettings) fix(ctx context.Context, registry string) string {
 		}
 		if len(keys) > 0 {
 			format := "add %q: {%s} to upstreams in p2pd.yaml"
-			if s.nodeHasURL {
+			if s.isListed {
 				format = "update the upstream in p2pd.yaml so that it includes %q: {%s}"
 			}
-			steps = append(steps, fmt.Sprintf(format, registry, strings.Join(keys, ", ")))
+			steps = append(steps, fmt.Sprintf(format, oci.CanonicalUpstream(registry), strings.Join(keys, ", ")))
 		}
 
 		if proxy, _ := s.proxy.ProxyFunc()(target); proxy != nil {

@@ -77,6 +77,25 @@ func TestAdviceSuggestsRenewedCAFile(t *testing.T) {
 	}
 }
 
+// A second entry for a listed registry would prevent p2pd from starting, so the advice must not suggest one.
+func TestAdviceUpdatesListedUpstream(t *testing.T) {
+	server := httptest.NewTLSServer(http.NotFoundHandler())
+	defer server.Close()
+	registry := server.Listener.Addr().String()
+	m := Mirror{
+		Address:      mirror.Address,
+		Upstreams:    []string{registry},
+		LocalProblem: func(string) string { return "unknown authority" },
+	}
+	e := HostsDir(t.TempDir(), "")
+	editFile(t, filepath.Join(e.Dir, registry, "ca.crt"), "", "a")
+
+	got, err := e.CheckUpstreams(t.Context(), m, false)
+	if err != nil || len(got) != 1 || !strings.HasPrefix(got[0].Fix, "update the upstream") {
+		t.Errorf("CheckUpstreams = %+v, %v; want advice to update the existing entry", got, err)
+	}
+}
+
 func TestAdviceRedactsProxyCredentials(t *testing.T) {
 	for _, user := range []*url.Userinfo{url.User("secret"), url.UserPassword("bob", "secret")} {
 		line := proxyEnvironment("https", url.URL{Scheme: "http", User: user, Host: "proxy:3128"}, "")
@@ -95,7 +114,7 @@ func TestProxySetupRemovesRedundantHostsFiles(t *testing.T) {
 	for _, c := range [][3]string{
 		{"daemon.json", "{}", "docker.io"},
 		{"certs.d/quay.io/hosts.toml", "[host.a]", "docker.io quay.io"},
-		{"certs.d/_default/hosts.toml", "[host.a]", "docker.io ghcr.io quay.io"},
+		{"certs.d/_default/hosts.toml", "[host.a]", "docker.io ghcr.io quay.io registry-1.docker.io"},
 	} {
 		e, _ := engineWith(t, "docker", c[0], c[1])
 		for _, engine := range []Engine{e, e.After(plan)} {

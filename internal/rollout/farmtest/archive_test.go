@@ -358,7 +358,7 @@ func TestImportRejectsInvalidArchive(t *testing.T) {
 			{"duplicate name", withSecond(testfarm.NamedAs(amd, testfarm.WebStable)), "two different images"},
 			{"missing repository", withSecond(testfarm.NamedAs(amd, "2")), "--name"},
 			{"invalid tag", withSecond(testfarm.NamedAs(amd, testfarm.Web+":-")), "invalid tag"},
-			{"unknown registry", withSecond(testfarm.NamedAs(amd, "example.com/app:1")), "upstreams"},
+			{"unknown registry", withSecond(testfarm.NamedAs(amd, "example.com/app:1")), "--registry HOST"},
 			{
 				"reserved repository",
 				withSecond(testfarm.NamedAs(amd, "farm.internal/"+oci.ImportPaths+"docker.io/"+testfarm.WebStable)),

@@ -142,6 +142,11 @@ spec:
         - --hosts-dir={{ $containerd.hostsDir }}{{ if $dockerCerts }}:/etc/docker/certs.d{{ end }}
         - --mirror=127.0.0.1:{{ $values.ports.registry }}
         - --upstreams={{ $config.upstreams | default dict | keys | concat (list "docker.io" (include "pullonce.hostedPrefix" $)) | compact | uniq | sortAlpha | join "," }}
+        {{- range $name, $upstream := $config.upstreams }}
+        {{- if ($upstream | default dict).url }}
+        - --upstreams-with-url={{ $name }}
+        {{- end }}
+        {{- end }}
         {{- if hasKey $config "builtin_upstreams" }}
         - --builtin-upstreams={{ join "," $config.builtin_upstreams }}
         {{- end }}
