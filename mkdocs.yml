@@ -38,8 +38,9 @@ nav:
       - docs/ansible.md
       - docs/checklist.md
   - Guides:
+      - docs/own-images.md
       - Container engines: docs/engines.md
-      - Private images with Docker: docs/docker-proxy.md
+      - Registry proxy for Docker: docs/docker-proxy.md
       - Docker Swarm: docs/docker-swarm.md
       - Private registry: docs/hosted.md
       - docs/rollouts.md

@@ -10,6 +10,7 @@ import (
 	"net/http"
 	"os"
 	"path/filepath"
+	"regexp"
 	"slices"
 	"strconv"
 	"strings"
@@ -87,6 +88,7 @@ func (l lifecycle) defaultSteps() []step {
 		{"add third node", func(t *testing.T) { l.addNode(t, "n3") }},
 		{"scale to three servers", l.scaleUp},
 		{"deploy workloads", l.deploy},
+		{"list registries", l.listRegistries},
 		{"validate manifests with all values", l.validateAllValues},
 		{"uninstall", l.uninstall},
 	}
@@ -103,6 +105,7 @@ func (l lifecycle) allSteps() []step {
 		{"scale to three servers", l.scaleUp},
 		{"roll back to one server", l.rollBackToOneServer},
 		{"deploy workloads", l.deploy},
+		{"list registries", l.listRegistries},
 		{"roll out by digest", l.rollOut},
 		{"pin tag", l.pin},
 		{"upgrade", l.upgrade},
@@ -170,6 +173,21 @@ func (l lifecycle) checkPulls(t *testing.T) {
 			t.Errorf("Kubernetes reported a failed image pull: %s", event.Message)
 		}
 	}
+}
+
+// listRegistries runs the command from docs/own-images.md that lists the registries of the nodes' images.
+func (l lifecycle) listRegistries(t *testing.T) {
+	page, err := os.ReadFile("../../docs/own-images.md")
+	must(t, err)
+	command := regexp.MustCompile(`kubectl get nodes .*`).Find(page)
+
+	eventually(t, "docker.io to be listed", func(ctx context.Context) error {
+		out, err := l.try(ctx, "sh", "-c", string(command))
+		if err == nil && !slices.Contains(strings.Fields(out), "docker.io") {
+			err = fmt.Errorf("registries = %q; want docker.io among them", out)
+		}
+		return err
+	})
 }
 
 func (l lifecycle) pin(t *testing.T) {
