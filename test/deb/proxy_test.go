@@ -125,7 +125,7 @@ func (f *proxyFarm) join(config string) {
 func (h *host) logIn(registries ...string) {
 	h.t.Helper()
 	for _, name := range registries {
-		h.run("docker login -u alice -p secret " + name)
+		h.until("", "docker login -u alice -p secret "+name) // dockerd caches /etc/hosts for a few seconds
 		h.run("docker --config /root/mallory login -u mallory -p secret " + name)
 	}
 }

@@ -97,7 +97,7 @@ func TestSetupMirrorsOnlyDockerHubWithClassicStore(t *testing.T) {
 	s.startDocker(docker26)
 	s.run("p2pctl setup docker --reload-timeout 3m; echo /etc/docker/certs.d/*", "^/etc/docker/certs.d/docker.io$",
 		"^docker.io +only public images use the farm",
-		"and 10 more +all pulls bypass the farm")
+		"and 11 more +all pulls bypass the farm")
 }
 
 func TestSetupFailsIfContainerdIgnoresConfigPath(t *testing.T) {

@@ -187,7 +187,7 @@ printf '[[registry]]\nlocation = "docker.io"\n[[registry.mirror]]\nlocation = "o
 	s.run("p2pctl setup podman; p2pctl setup crio --dry-run", "^0 files changed", "^0 files would change")
 	s.run(`p2pctl setup podman --undo; p2pctl doctor --image "" || true`,
 		"^× podman .*not in the engine's active configuration",
-		`^• podman +corp.example: not mirrored.*\n.*add "corp.example": {} to upstreams`)
+		`^• podman +corp.example: not mirrored.*\n.*p2pctl setup podman --registry HOST`)
 }
 
 func TestSetupConfiguresAndRestoresContainerd(t *testing.T) {
