@@ -53,8 +53,9 @@ type identity struct {
 	client    upstream.Secret // client credential; empty for other identities
 }
 
-// A rejection records why and when an upstream last rejected an anonymous request for a repository.
+// A rejection records the last anonymous request for a repository that the upstream rejected.
 type rejection struct {
+	key cacheKey
 	err error
 	at  time.Time
 }
@@ -98,7 +99,7 @@ func (u *Upstreams) tryIdentities(
 		if err == nil {
 			isHidden := isMissing(anonymousErr) && !k.isList()
 			if isHidden && !r.skipRejectionCache {
-				u.rejections.Set(k.repo, rejection{anonymousErr, sent})
+				u.rejections.Set(k.repo, rejection{k, anonymousErr, sent})
 			}
 
 			e.At = sent
@@ -162,15 +163,7 @@ func (u *Upstreams) identities(client *upstream.Client, k cacheKey, r requestAut
 		}
 	}
 
-	var ttl time.Duration
-	switch {
-	case len(authenticated) > 0:
-		ttl = rejectionTTL
-	case k.kind == tracker.StatBlob: // ignore earlier rejections, because lookUpOpen already caches blob denials
-	default: // there are no credentials to fall back on, so retry sooner
-		ttl = min(rejectionTTL, u.config(k.repo).TagTTL)
-	}
-	if last, rejected := u.rejections.Get(k.repo); rejected && time.Since(last.at) < ttl && !u.wasPublic(k) {
+	if u.skipsAnonymous(k, len(authenticated) > 0) {
 		return authenticated
 	}
 
@@ -181,12 +174,32 @@ func (u *Upstreams) identities(client *upstream.Client, k cacheKey, r requestAut
 	return append(open, authenticated...)
 }
 
+// skipsAnonymous reports whether a recent rejection makes an anonymous request for k unnecessary.
+//
+// If there are no credentials to fall back on, a rejection applies only to its own key, and expires sooner. If it
+// applied to other keys, a public tag in a partly public repository would appear private, and any token that can read
+// the tag would gain a permission for the whole repository (P6).
+func (u *Upstreams) skipsAnonymous(k cacheKey, hasCredentials bool) bool {
+	last, rejected := u.rejections.Get(k.repo)
+	if !rejected || time.Since(last.at) >= rejectionTTL || u.wasPublic(k) {
+		return false
+	}
+
+	switch {
+	case hasCredentials:
+		return true
+	case k.kind == tracker.StatBlob: // lookUpOpen already caches blob denials
+		return false
+	}
+	return last.key == k && time.Since(last.at) < u.config(k.repo).TagTTL
+}
+
 func (u *Upstreams) recordAnonymousResult(k cacheKey, err error) {
 	switch {
 	case err == nil && !k.isList():
 		u.rejections.Remove(k.repo)
 	case isRepositoryDenial(k, err):
-		u.rejections.Set(k.repo, rejection{err, time.Now()})
+		u.rejections.Set(k.repo, rejection{k, err, time.Now()})
 	}
 }
 

@@ -1,0 +1,86 @@
+package farmtest
+
+import (
+	"net/http"
+	"path"
+	"testing"
+	"time"
+
+	"github.com/pullonce/pullonce/test/hub"
+	"github.com/pullonce/pullonce/test/testfarm"
+)
+
+// anonymousToken returns the Authorization header of a client that has requested a token without credentials.
+func (m mirrorFarm) anonymousToken() string {
+	m.T.Helper()
+	p := pullState{engine: engine{client: m.Client(m.Outside)}, repo: testfarm.SecretRepo}
+	token, err := p.token(m.T.Context(), `Bearer realm="`+m.Hub.TokenURL()+`"`)
+	testfarm.NoError(m.T, err)
+	return token
+}
+
+// wantWithToken checks the status of a request for object with the given Authorization header.
+func (m mirrorFarm) wantWithToken(status int, token, object string, n *testfarm.Node) {
+	m.T.Helper()
+	header := append([]string{"Authorization", token}, testfarm.AcceptAll...)
+	if r := n.Request(m.T.Context(), http.MethodGet, testfarm.SecretRepo+"/"+object, header...); r.Status != status {
+		m.T.Errorf("GET %s with a token at %s = %d %.100s; want %d", object, n.Name(), r.Status, r.Body, status)
+	}
+}
+
+// In a partly public repository, the denial of a private tag must not make a public tag look private. Otherwise, any
+// token that can read the public tag would gain a permission for the whole repository (P6).
+func TestDeniedTagDoesNotExposePartlyPublicRepo(t *testing.T) {
+	inMirrorFarm(t, func(m mirrorFarm) {
+		m.Hub.SetPublic(testfarm.SecretRepo)
+		private := []string{"manifests/private", m.Push("private", "private"), m.PushBlob("private")}
+		for _, object := range private {
+			m.Hub.MustFault(hub.Fault{
+				Ref:       path.Base(object),
+				Anonymous: true,
+				Do:        hub.Status,
+				Status:    http.StatusUnauthorized,
+			})
+		}
+
+		for _, n := range m.Nodes {
+			for _, object := range private {
+				m.wantWithToken(http.StatusOK, "Bearer "+m.token("alice"), object, n)
+			}
+			time.Sleep(2 * time.Second)
+
+			token := m.anonymousToken()
+			m.Push(n.Name(), n.Name())
+			m.Want(http.StatusUnauthorized, "", private[0], n)
+			m.wantWithToken(http.StatusOK, token, "manifests/"+n.Name(), n)
+
+			for _, object := range private {
+				m.wantWithToken(http.StatusUnauthorized, token, object, n)
+			}
+		}
+	})
+}
+
+// Reading a tag while its repository is public must not grant a permission, even if the farm has seen that the tag was
+// private before. The permission would remain valid after the repository becomes private again (P6).
+func TestTokenFromPublicPeriodGrantsNoPermission(t *testing.T) {
+	inMirrorFarm(t, func(m mirrorFarm) {
+		m.Push("latest", "first")
+		m.Want(http.StatusOK, "alice", testfarm.MirrorTag, m.Nodes...)
+
+		m.Hub.SetPublic(testfarm.SecretRepo)
+		time.Sleep(2 * time.Second)
+		token := m.anonymousToken()
+		for _, n := range m.Nodes {
+			m.wantWithToken(http.StatusOK, token, testfarm.MirrorTag, n)
+		}
+
+		m.restrict("alice")
+		for _, object := range []string{m.Push("latest", "second"), m.PushBlob("second")} {
+			for _, n := range m.Nodes {
+				m.Want(http.StatusOK, "alice", object, n)
+				m.wantWithToken(http.StatusUnauthorized, token, object, n)
+			}
+		}
+	})
+}
