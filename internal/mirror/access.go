@@ -8,6 +8,7 @@ import (
 	"github.com/pullonce/pullonce/internal/auth"
 	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/internal/support/lru"
+	"github.com/pullonce/pullonce/internal/support/recent"
 	"github.com/pullonce/pullonce/internal/support/sleep"
 	"github.com/pullonce/pullonce/internal/upstream"
 	"github.com/pullonce/pullonce/transfer/tracker"
@@ -20,6 +21,8 @@ const (
 	// checkRetryWindow is how long after the first attempt a retry may start. The engine is waiting for the response
 	// headers during this time.
 	checkRetryWindow = 10 * time.Second
+	// checkRetryPause is how long a repository's checks are not retried after the retries for one blob have failed.
+	checkRetryPause = time.Minute
 )
 
 // An accessControl authorizes client access to upstream content (P6). See permissions.go for how it checks client
@@ -31,6 +34,7 @@ type accessControl struct {
 	permissions *auth.Permissions
 	secret      *auth.Secret                     // derives the keys for permissions
 	onlyPublic  *lru.Cache[oci.Repository, bool] // true if clients have pulled only public content
+	limited     *recent.Set[oci.Repository]      // see checkRetryPause
 
 	// These caches are used by lookUpOpen.
 	denied     *lru.Cache[oci.Repository, error]    // last rejection of an anonymous request
@@ -44,6 +48,7 @@ func newAccessControl(names *resolver) *accessControl {
 		permissions: auth.NewPermissions(maxPermissions),
 		secret:      auth.NewSecret(),
 		onlyPublic:  lru.New[oci.Repository, bool](maxRepositories, 0),
+		limited:     recent.NewSet[oci.Repository](checkRetryPause),
 		denied:      lru.New[oci.Repository, error](maxRepositories, rejectionTTL),
 		servedOpen:  lru.New[oci.Repository, struct{}](maxRepositories, 0),
 	}
@@ -72,9 +77,12 @@ func (a *accessControl) authorize(ctx context.Context, caller auth.Caller, k cac
 // authorizeUnpadded is like authorize, but does not delay a rejection.
 //
 // It retries a blob's check after status 429, because an error for one layer can fail the whole pull. The retries
-// happen only if decide has found no cached entry to fall back on.
+// happen only if decide has found no cached entry to fall back on. If the limit outlasts them, they are suspended for
+// the repository, because waiting again for every layer would delay the engine's fallback to the upstream (P16).
 func (a *accessControl) authorizeUnpadded(ctx context.Context, caller auth.Caller, k cacheKey) (entry, error) {
 	deadline := time.Now().Add(checkRetryWindow)
+	mayRetry := k.kind == tracker.StatBlob && !a.limited.Has(k.repo)
+
 	for retries := 0; ; retries++ {
 		e, err := a.decide(ctx, caller, k)
 		if err == nil {
@@ -82,10 +90,17 @@ func (a *accessControl) authorizeUnpadded(ctx context.Context, caller auth.Calle
 			return e, nil
 		}
 
-		mayRetry := k.kind == tracker.StatBlob && retries < maxCheckRetries
-		if !mayRetry || !awaitRateLimit(ctx, err, deadline) {
+		if !mayRetry {
 			return e, err
 		}
+		if retries < maxCheckRetries && awaitRateLimit(ctx, err, deadline) {
+			continue
+		}
+
+		if retries > 0 && isRateLimited(err) && ctx.Err() == nil {
+			a.limited.Add(k.repo)
+		}
+		return e, err
 	}
 }
 
