@@ -107,6 +107,9 @@ type Want struct {
 	// Anonymous indicates that the client has no credentials. The download is then limited to content that any client
 	// may access.
 	Anonymous bool
+	// LikelyPrivate indicates that the requesting node has seen the blob only in private manifests. It changes the
+	// order in which credentials are tried, and grants no access.
+	LikelyPrivate bool
 
 	serveOnly bool   // serve existing pieces to peers without fetching
 	node      string // requesting peer; "" for a local client
@@ -114,7 +117,13 @@ type Want struct {
 }
 
 func (w Want) access() ingest.Access {
-	return ingest.Access{Repository: w.Repository, Node: w.node, Token: w.token, Anonymous: w.Anonymous}
+	return ingest.Access{
+		Repository:    w.Repository,
+		Node:          w.node,
+		Token:         w.token,
+		Anonymous:     w.Anonymous,
+		LikelyPrivate: w.LikelyPrivate,
+	}
 }
 
 // passesThrough reports whether a blob that the disk rejects may be streamed without being stored. Prefetches and

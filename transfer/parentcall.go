@@ -71,7 +71,7 @@ func (c *parentCall) isCrossZone() bool { return c.parent.Zone != c.cfg.Self.Zon
 // open starts the Register stream and sends the initial request, which identifies the blob and lists this node's
 // pieces.
 func (c *parentCall) open(ctx context.Context, without []string, token string) error {
-	repo := c.demand.Access().Repository
+	access := c.demand.Access()
 	conn, err := c.conn(c.parent)
 	if err != nil {
 		return err
@@ -83,8 +83,8 @@ func (c *parentCall) open(ctx context.Context, without []string, token string) e
 	q := &transferpb.RegisterRequest{
 		Ahead:         !c.demand.wanted.Load(),
 		Digest:        c.local.digest.String(),
-		Upstream:      repo.Upstream,
-		Repository:    repo.Path,
+		Upstream:      access.Repository.Upstream,
+		Repository:    access.Repository.Path,
 		Size:          c.demand.ManifestSize(),
 		Node:          codec.EncodeNode(c.cfg.Self),
 		Lost:          without,
@@ -92,6 +92,7 @@ func (c *parentCall) open(ctx context.Context, without []string, token string) e
 		RingHash:      c.members.View().Hash(),
 		Refuted:       c.blocklist.refuted.Has(c.local.digest),
 		Token:         token,
+		LikelyPrivate: access.LikelyPrivate,
 		DownloadLimit: c.peers.Download.Rate(),
 		Delegated:     c.rootPath.isDelegate(c.parent.ID),
 	}

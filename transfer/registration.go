@@ -112,12 +112,13 @@ func (mgr *Manager) swarmFor(
 	}
 
 	s, err = mgr.swarm(Want{
-		Repository: repo,
-		Digest:     d,
-		Size:       max(0, q.GetSize()),
-		Ahead:      q.GetAhead(),
-		node:       q.GetNode().GetId(),
-		token:      q.GetToken(),
+		Repository:    repo,
+		Digest:        d,
+		Size:          max(0, q.GetSize()),
+		Ahead:         q.GetAhead(),
+		LikelyPrivate: q.GetLikelyPrivate(),
+		node:          q.GetNode().GetId(),
+		token:         q.GetToken(),
 	})
 	return s, "", err
 }

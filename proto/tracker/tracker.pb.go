@@ -539,7 +539,9 @@ type DocumentRequest struct {
 	CheckToken bool `protobuf:"varint,11,opt,name=check_token,json=checkToken,proto3" json:"check_token,omitempty"`
 	// With KIND_STAT_BLOB: no client is waiting for the blob. The reply has no digest if the repository link is
 	// unverified.
-	Background    bool `protobuf:"varint,12,opt,name=background,proto3" json:"background,omitempty"`
+	Background bool `protobuf:"varint,12,opt,name=background,proto3" json:"background,omitempty"`
+	// With KIND_STAT_BLOB: the sender has seen the blob only in private manifests, so try token before anonymous access.
+	LikelyPrivate bool `protobuf:"varint,13,opt,name=likely_private,json=likelyPrivate,proto3" json:"likely_private,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -654,6 +656,13 @@ func (x *DocumentRequest) GetCheckToken() bool {
 func (x *DocumentRequest) GetBackground() bool {
 	if x != nil {
 		return x.Background
+	}
+	return false
+}
+
+func (x *DocumentRequest) GetLikelyPrivate() bool {
+	if x != nil {
+		return x.LikelyPrivate
 	}
 	return false
 }
@@ -1059,7 +1068,7 @@ const file_proto_tracker_tracker_proto_rawDesc = "" +
 	"\x04node\x18\x01 \x01(\tR\x04node\x12\x18\n" +
 	"\adigests\x18\x02 \x03(\tR\adigests\"(\n" +
 	"\fMayDropReply\x12\x18\n" +
-	"\adigests\x18\x01 \x03(\tR\adigests\"\x84\x04\n" +
+	"\adigests\x18\x01 \x03(\tR\adigests\"\xab\x04\n" +
 	"\x0fDocumentRequest\x12:\n" +
 	"\x04kind\x18\x01 \x01(\x0e2&.pullonce.tracker.DocumentRequest.KindR\x04kind\x12\x1a\n" +
 	"\bupstream\x18\x02 \x01(\tR\bupstream\x12\x1e\n" +
@@ -1079,7 +1088,8 @@ const file_proto_tracker_tracker_proto_rawDesc = "" +
 	"checkToken\x12\x1e\n" +
 	"\n" +
 	"background\x18\f \x01(\bR\n" +
-	"background\"\x8a\x01\n" +
+	"background\x12%\n" +
+	"\x0elikely_private\x18\r \x01(\bR\rlikelyPrivate\"\x8a\x01\n" +
 	"\x04Kind\x12\x14\n" +
 	"\x10KIND_UNSPECIFIED\x10\x00\x12\x14\n" +
 	"\x10KIND_RESOLVE_TAG\x10\x01\x12\x15\n" +

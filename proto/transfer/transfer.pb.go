@@ -289,6 +289,7 @@ type RegisterRequest struct {
 	Delegated     bool                   `protobuf:"varint,23,opt,name=delegated,proto3" json:"delegated,omitempty"`                              // the receiver's parent redirected the sender to the receiver
 	Refuted       bool                   `protobuf:"varint,24,opt,name=refuted,proto3" json:"refuted,omitempty"`                                  // the blob recently had a corrupt piece list, so do not use restored lists
 	OtherHolders  int32                  `protobuf:"varint,25,opt,name=other_holders,json=otherHolders,proto3" json:"other_holders,omitempty"`    // number of other holders in the sender's zone, learned from a redirect
+	LikelyPrivate bool                   `protobuf:"varint,26,opt,name=likely_private,json=likelyPrivate,proto3" json:"likely_private,omitempty"` // only private manifests list the blob, so try token before anonymous access
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -461,6 +462,13 @@ func (x *RegisterRequest) GetOtherHolders() int32 {
 		return x.OtherHolders
 	}
 	return 0
+}
+
+func (x *RegisterRequest) GetLikelyPrivate() bool {
+	if x != nil {
+		return x.LikelyPrivate
+	}
+	return false
 }
 
 type RegisterReply struct {
@@ -1299,7 +1307,7 @@ const file_proto_transfer_transfer_proto_rawDesc = "" +
 	"\x04Node\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x18\n" +
 	"\aaddress\x18\x02 \x01(\tR\aaddress\x12\x12\n" +
-	"\x04zone\x18\x03 \x01(\tR\x04zone\"\xcc\x04\n" +
+	"\x04zone\x18\x03 \x01(\tR\x04zone\"\xf3\x04\n" +
 	"\x0fRegisterRequest\x12\x16\n" +
 	"\x06digest\x18\x01 \x01(\tR\x06digest\x12\x1a\n" +
 	"\bupstream\x18\x02 \x01(\tR\bupstream\x12\x1e\n" +
@@ -1325,7 +1333,8 @@ const file_proto_transfer_transfer_proto_rawDesc = "" +
 	"\x0edownload_limit\x18\x13 \x01(\x03R\rdownloadLimit\x12\x1c\n" +
 	"\tdelegated\x18\x17 \x01(\bR\tdelegated\x12\x18\n" +
 	"\arefuted\x18\x18 \x01(\bR\arefuted\x12#\n" +
-	"\rother_holders\x18\x19 \x01(\x05R\fotherHolders\"\xa9\x04\n" +
+	"\rother_holders\x18\x19 \x01(\x05R\fotherHolders\x12%\n" +
+	"\x0elikely_private\x18\x1a \x01(\bR\rlikelyPrivate\"\xa9\x04\n" +
 	"\rRegisterReply\x12+\n" +
 	"\x05error\x18\x01 \x01(\v2\x15.pullonce.peers.ErrorR\x05error\x12\x16\n" +
 	"\x06inline\x18\x02 \x01(\fR\x06inline\x12\x1b\n" +

@@ -47,7 +47,8 @@ type Access struct {
 	Node  string
 	Token string // secret that authorizes pulls from Repository; may be empty
 
-	Anonymous bool // the client has no credentials and may read only content open to all clients
+	Anonymous     bool // the client has no credentials and may read only content open to all clients
+	LikelyPrivate bool // only private manifests list the blob, so try a client's credentials first
 }
 
 // A Body is the response to Upstream.Blob.

@@ -54,18 +54,19 @@ func (s *service) Manifest(_ context.Context, q *trackerpb.ManifestRequest) (*tr
 
 func encodeQuery(q Query) *trackerpb.DocumentRequest {
 	return &trackerpb.DocumentRequest{
-		Kind:       trackerpb.DocumentRequest_Kind(q.Kind),
-		Upstream:   q.Repository.Upstream,
-		Repository: q.Repository.Path,
-		Reference:  q.Reference.String(),
-		N:          int32(q.N),
-		Last:       q.Last,
-		Accept:     q.Accept,
-		Anonymous:  q.Anonymous,
-		Token:      q.Token,
-		CheckToken: q.CheckToken,
-		CachedOnly: q.CachedOnly,
-		Background: q.Background,
+		Kind:          trackerpb.DocumentRequest_Kind(q.Kind),
+		Upstream:      q.Repository.Upstream,
+		Repository:    q.Repository.Path,
+		Reference:     q.Reference.String(),
+		N:             int32(q.N),
+		Last:          q.Last,
+		Accept:        q.Accept,
+		Anonymous:     q.Anonymous,
+		Token:         q.Token,
+		CheckToken:    q.CheckToken,
+		CachedOnly:    q.CachedOnly,
+		Background:    q.Background,
+		LikelyPrivate: q.LikelyPrivate,
 	}
 }
 
@@ -90,17 +91,18 @@ func parseQuery(q *trackerpb.DocumentRequest) (Query, error) {
 	}
 
 	return Query{
-		Kind:       Kind(q.GetKind()),
-		Repository: repo,
-		Reference:  ref,
-		N:          int(max(0, q.GetN())),
-		Last:       q.GetLast(),
-		Accept:     q.GetAccept(),
-		Anonymous:  q.GetAnonymous(),
-		Token:      q.GetToken(),
-		CheckToken: q.GetCheckToken(),
-		CachedOnly: q.GetCachedOnly(),
-		Background: q.GetBackground(),
+		Kind:          Kind(q.GetKind()),
+		Repository:    repo,
+		Reference:     ref,
+		N:             int(max(0, q.GetN())),
+		Last:          q.GetLast(),
+		Accept:        q.GetAccept(),
+		Anonymous:     q.GetAnonymous(),
+		Token:         q.GetToken(),
+		CheckToken:    q.GetCheckToken(),
+		CachedOnly:    q.GetCachedOnly(),
+		Background:    q.GetBackground(),
+		LikelyPrivate: q.GetLikelyPrivate(),
 	}, nil
 }
 

@@ -25,6 +25,9 @@ type Query struct {
 	// Background marks a StatBlob query that no client is waiting for. If the server has not verified that the blob
 	// belongs to the repository, the response has no Digest.
 	Background bool
+	// LikelyPrivate marks a StatBlob query for a blob that the sender has seen only in private manifests. The server
+	// then tries Token before anonymous access.
+	LikelyPrivate bool
 
 	// HedgeDelay is how long QueryOwner waits for the owner before also querying the next server. If zero, it waits as
 	// long as the owner is alive. HedgeDelay is not sent to the server.
