@@ -22,6 +22,7 @@ type requestAuth struct {
 	token       string // secret pull token; used for one query and never stored
 
 	skipRejectionCache bool // a rejection does not mark the repository as private
+	likelyPrivate      bool // only private manifests list the blob; see identities
 }
 
 // withoutCredentials is for lookups whose result any client may read. withCredentials is for lookups on behalf of a
@@ -60,8 +61,16 @@ type rejection struct {
 	at  time.Time
 }
 
-// tryIdentities calls request with each identity that r permits, and returns the first successful entry or the last
-// error. The entry is marked Private if the request used credentials, unless the content is known to be public.
+// assumedPrivateAge is the initial age of a repository link that is marked Private without an anonymous attempt. The
+// newest link prevails when servers copy each other's entries, so this keeps it from replacing a public link that
+// another server has just recorded (P12). Private links do not expire, so the age has no other effect.
+const assumedPrivateAge = time.Minute
+
+// tryIdentities calls request with each identity that r permits, and returns the first successful entry. The entry is
+// marked Private if the request used credentials, unless the content is known to be public.
+//
+// If the upstream rejects or rate-limits every identity, tryIdentities prefers the last error for credentials to the
+// error for anonymous access. Private content always fails anonymously, so that error would hide the actual cause.
 func (u *Upstreams) tryIdentities(
 	ctx context.Context, k cacheKey, r requestAuth, request func(identity, *upstream.Client) (entry, error),
 ) (entry, error) {
@@ -76,7 +85,7 @@ func (u *Upstreams) tryIdentities(
 		return entry{}, cmp.Or(last.err, oci.ErrUnauthorized)
 	}
 
-	var anonymousErr error
+	var anonymousErr, credentialsErr error
 	isPublic := sync.OnceValue(func() bool { // must be called after the anonymous request
 		return isRateLimited(anonymousErr) && !k.isList() && client.IsPublic(ctx, k.repo.Path)
 	})
@@ -103,6 +112,9 @@ func (u *Upstreams) tryIdentities(
 			}
 
 			e.At = sent
+			if r.likelyPrivate && who.client != "" && anonymousErr == nil {
+				e.At = sent.Add(-assumedPrivateAge)
+			}
 			e.Private = !who.anonymous && !isPublic()
 			e.Shared = who.shared
 			if isRateLimited(anonymousErr) {
@@ -118,11 +130,14 @@ func (u *Upstreams) tryIdentities(
 			u.credentials.remove(k.repo, who.client)
 		}
 		if ctx.Err() != nil || !credentialMayHelp(err) {
-			break
+			return entry{}, err
+		}
+		if !who.anonymous && !who.ifPublic {
+			credentialsErr = err
 		}
 	}
 
-	return entry{}, err
+	return entry{}, cmp.Or(credentialsErr, err)
 }
 
 // keepOpen returns e with its Private and Shared fields copied from the cached entry for k, if that entry is public or
@@ -141,8 +156,10 @@ func (u *Upstreams) keepOpen(k cacheKey, e entry) entry {
 // request.
 const rejectionTTL = time.Minute
 
-// identities returns the identities that r permits, in the order in which to try them. It omits the anonymous identity
-// if the upstream recently rejected it. This avoids a failed request for every layer of a private image.
+// identities returns the identities that r permits, in the order in which to try them. Anonymous access normally comes
+// first, because its result shows whether the content is public. To avoid a failed request for every layer of a private
+// image, it is omitted after a recent rejection, and comes after a client's credentials if the blob is likely to be
+// private (ADR 11).
 func (u *Upstreams) identities(client *upstream.Client, k cacheKey, r requestAuth) []identity {
 	var authenticated []identity
 	shared := u.isShared(k.repo)
@@ -170,6 +187,11 @@ func (u *Upstreams) identities(client *upstream.Client, k cacheKey, r requestAut
 	open := []identity{{Identity: upstream.Anonymous(), anonymous: true}}
 	if !shared && hasFarm {
 		open = append(open, identity{Identity: upstream.Farm(), ifPublic: true})
+	}
+
+	startsWithClient := len(authenticated) > 0 && authenticated[0].client != ""
+	if r.likelyPrivate && startsWithClient && !u.wasPublic(k) {
+		return append(authenticated, open...)
 	}
 	return append(open, authenticated...)
 }

@@ -243,6 +243,10 @@ func (n *resolver) queryOwner(
 		return entry{}, false, err
 	}
 
+	if k.kind == tracker.StatBlob && r.credentials {
+		r.likelyPrivate = n.served.isLikelyPrivate(k.repo, k.ref.Digest)
+	}
+
 	var own entry
 	mayResolveDirectly = n.mayFallBack
 	queryLocal := func(ctx context.Context, a search.Attempt) (_ tracker.Response, err error) {
@@ -262,6 +266,7 @@ func (n *resolver) queryOwner(
 
 	q := k.query()
 	q.Anonymous = !r.credentials
+	q.LikelyPrivate = r.likelyPrivate
 	q.HedgeDelay = n.upstreams.Flow(k.repo).HedgeDelay
 	reply, err := n.owners.QueryOwner(ctx, k.ownerKey(), q, queryLocal)
 	if err != nil {

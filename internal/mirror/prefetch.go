@@ -141,6 +141,7 @@ func (p *prefetcher) fetch(ctx context.Context, requested transfer.Want, layer l
 	want.Digest = layer.Digest
 	want.Size = layer.Size
 	want.Ahead = true
+	want.LikelyPrivate = p.served.isLikelyPrivate(want.Repository, want.Digest)
 	if err := p.fetchLayer(ctx, want); err != nil {
 		p.log.Debug("cannot prefetch a layer", slog.String("digest", layer.Digest.String()), slog.Any("error", err))
 	}

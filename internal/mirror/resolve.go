@@ -49,6 +49,7 @@ func (m *Mirror) Document(ctx context.Context, q tracker.Query) (tracker.Respons
 	r := withoutCredentials
 	if !q.Anonymous {
 		r = requestAuth{credentials: true, remote: true, token: q.Token}
+		r.likelyPrivate = q.LikelyPrivate && k.kind == tracker.StatBlob
 	}
 
 	if _, isCached := m.names.cached(k, r); !isCached {

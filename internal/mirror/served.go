@@ -92,6 +92,16 @@ func (r recentManifest) indexOf(d oci.Digest) int {
 	return slices.IndexFunc(r.listed, func(b listedBlob) bool { return b.Digest == d })
 }
 
+// isLikelyPrivate reports whether a recently served private manifest of repo lists d, and no public or shared manifest
+// does.
+func (s *servedManifests) isLikelyPrivate(repo oci.Repository, d oci.Digest) bool {
+	list, _ := s.recent.Get(repo)
+	isListed := slices.ContainsFunc(list, func(one recentManifest) bool {
+		return time.Since(one.at) < servedTTL && one.indexOf(d) >= 0
+	})
+	return isListed && !s.isListedInOpenManifest(repo, d)
+}
+
 // isListedInOpenManifest reports whether a recently served public or shared manifest of repo lists d.
 func (s *servedManifests) isListedInOpenManifest(repo oci.Repository, d oci.Digest) bool {
 	list, _ := s.recent.Get(repo)

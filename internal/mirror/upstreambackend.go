@@ -99,6 +99,7 @@ func (s upstreamBackend) openBlob(ctx context.Context, ranged bool) (Blob, error
 	d := s.ref.Digest
 	want := s.want(m.served.sizeOf(repo, d))
 	want.Anonymous = m.access.isAnonymous(ctx, repo)
+	want.LikelyPrivate = m.served.isLikelyPrivate(repo, d)
 
 	if !ranged && m.served.isListedInOpenManifest(repo, d) && !m.isStored(d) {
 		b, err := s.openBeforeCheck(ctx, want)

@@ -145,7 +145,12 @@ func (u *Upstreams) Blob(
 ) (ingest.Body, error) {
 	var s *upstream.Stream
 	k := blobKey(r.Repository, d)
-	allowed := requestAuth{credentials: !r.Anonymous, remote: r.Node != "", token: r.Token}
+	allowed := requestAuth{
+		credentials:   !r.Anonymous,
+		remote:        r.Node != "",
+		token:         r.Token,
+		likelyPrivate: r.LikelyPrivate,
+	}
 	repoLink, err := u.tryIdentities(ctx, k, allowed,
 		func(who identity, c *upstream.Client) (_ entry, err error) {
 			n := part.Length
