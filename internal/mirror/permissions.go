@@ -227,6 +227,10 @@ func (a *accessControl) unauthorized(ctx context.Context, caller auth.Caller, re
 		challenge = client.Challenge(repo.Path)
 	}
 
+	if caller.Authorization == "" && a.names.hasEgress { // the client is likely to return with credentials to check
+		client.Preconnect(ctx)
+	}
+
 	if strings.HasPrefix(challenge, "Bearer ") && strings.HasPrefix(string(caller.Authorization), "Bearer ") {
 		challenge += `,error="insufficient_scope"`
 	}

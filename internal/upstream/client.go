@@ -119,6 +119,10 @@ func (c *Client) Ping(ctx context.Context) error {
 	return a.Close()
 }
 
+// Preconnect starts to open an early connection to the registry for requests with a client's credentials, unless such a
+// connection exists (ADR 47). It sends no request, presents no client certificate and does not wait for the network.
+func (c *Client) Preconnect(ctx context.Context) { c.transports.Load().plain.preconnect(ctx, c.base) }
+
 // wrapError adds the operation and the upstream's name to err, and counts failures. If ctx is done, it wraps
 // context.Cause(ctx) instead.
 func (c *Client) wrapError(ctx context.Context, operation string, err error) error {

@@ -1,9 +1,11 @@
 package farmtest
 
 import (
+	"net/http"
 	"testing"
 	"time"
 
+	"github.com/pullonce/pullonce/node"
 	"github.com/pullonce/pullonce/test/hub"
 	"github.com/pullonce/pullonce/test/simnet"
 	"github.com/pullonce/pullonce/test/testfarm"
@@ -60,6 +62,32 @@ func TestPreconnectCausesNoDuplicateDownloads(t *testing.T) {
 		if got := f.Hub.Stats(); got.ManifestGets != 1 || got.BlobBytes != kB {
 			t.Errorf("the upstream sent %d manifests and %d blob bytes; want 1 and %d",
 				got.ManifestGets, got.BlobBytes, kB)
+		}
+	})
+}
+
+// After a node challenges a client, it connects to the registry while the client requests a token, because it needs
+// that connection to check the token (P16). A node without egress does not connect.
+func TestPreconnectAfterChallengeIfNodeHasEgress(t *testing.T) {
+	inMirrorFarm(t, func(m mirrorFarm) {
+		isolated := m.AddAgent(func(c *node.Config) { c.Egress = node.EgressNo })
+		m.Settle()
+		m.Push("latest", "private")
+		m.Want(http.StatusUnauthorized, "", testfarm.MirrorTag, m.Nodes...) // the nodes learn the challenge
+
+		for n, want := range map[*testfarm.Node]int64{m.Agent: 1, isolated: 0} {
+			m.Hub.CloseConnections()
+			time.Sleep(2 * time.Second)
+			m.Want(http.StatusUnauthorized, "", testfarm.MirrorTag, m.Server) // the server caches the denial
+			time.Sleep(100 * time.Millisecond)
+			m.Hub.Reset()
+
+			m.Want(http.StatusUnauthorized, "", testfarm.MirrorTag, n)
+			time.Sleep(time.Second)
+			if got, requests := m.Hub.Stats().Connections, requestCount(m.Hub); got != want || requests != 0 {
+				m.T.Errorf("the challenge at %s caused %d connections and %d requests; want %d and 0",
+					n.Name(), got, requests, want)
+			}
 		}
 	})
 }
