@@ -100,6 +100,7 @@ func newSetup(a *app) *cobra.Command {
 		Use:       "setup [" + strings.Join(engineNames(), "|") + "]",
 		Short:     "Configure a container engine to pull through this host's node",
 		Long:      setupHelp,
+		Example:   "  p2pctl setup docker\n  p2pctl setup docker --proxy --registry registry.example.com",
 		ValidArgs: engineNames(),
 		Args:      cobra.MatchAll(cobra.MaximumNArgs(1), cobra.OnlyValidArgs),
 		RunE: a.command(func(ctx context.Context, args []string) error {

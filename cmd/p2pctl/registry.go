@@ -5,11 +5,12 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"net"
 	"net/netip"
 	"slices"
 	"strings"
+	"time"
 
-	"github.com/pullonce/pullonce/internal/admin/adminclient"
 	"github.com/pullonce/pullonce/internal/admin/doctor"
 	"github.com/pullonce/pullonce/internal/engine/engineconfig"
 	"github.com/pullonce/pullonce/internal/oci"
@@ -30,6 +31,11 @@ func (a *app) addRegistries(ctx context.Context, name string, o setupOptions) er
 		return err
 	}
 	o.proxy = o.proxy || (name == "docker" && engineconfig.UsesProxy())
+
+	if name != "" && engineconfig.IsServiceStopped(ctx) {
+		return &exitError{exitUnreachable, errors.New("p2pd is not running: run sudo systemctl start p2pd, " +
+			"or p2pctl join if this host has not joined the farm yet")}
+	}
 
 	node, err := a.planNodeRegistries(ctx, o.registries)
 	if err != nil {
@@ -133,21 +139,20 @@ func (a *app) planNodeRegistries(ctx context.Context, registries []string) (setu
 
 	given := engineconfig.Mirror{Pending: registries}
 	m, err := a.mirror(ctx, given)
-	_, isDown := errors.AsType[*adminclient.UnreachableError](err)
-	isStopped := isDown && engineconfig.IsServiceStopped(ctx)
+	isStopped := err != nil && engineconfig.IsServiceStopped(ctx)
 	if err != nil && !isStopped {
 		return setupPlan{}, err
 	}
 
 	names := strings.Join(registries, ", ")
-	next := " To configure an engine, repeat this command with its name, such as docker."
+	next := ` To configure an engine, repeat this command with its name, such as "containerd" or "docker --proxy".`
 	plan := setupPlan{
 		apply: func(context.Context, []engineconfig.Change) error { return nil },
 		done:  "The node mirrors " + names + "." + next,
 	}
 	if change.Before != change.After {
 		plan.changes = []engineconfig.Change{change}
-		plan.effects = []string{fmt.Sprintf(trustEffect, names)}
+		plan.effects = append(unresolvedWarnings(ctx, registries), fmt.Sprintf(trustEffect, names))
 	}
 
 	check := func(ctx context.Context) error {
@@ -173,6 +178,25 @@ func (a *app) planNodeRegistries(ctx context.Context, registries []string) (setu
 		return engineconfig.ApplyToNode(ctx, change, check)
 	}
 	return plan, nil
+}
+
+// resolveTimeout limits the DNS lookups of unresolvedWarnings.
+const resolveTimeout = 3 * time.Second
+
+// unresolvedWarnings returns a warning for each registry whose name this host cannot resolve. This suggests a typing
+// error, but is normal at an offline site or behind an HTTP proxy.
+func unresolvedWarnings(ctx context.Context, registries []string) (warnings []string) {
+	ctx, cancel := context.WithTimeout(ctx, resolveTimeout)
+	defer cancel()
+
+	for _, registry := range registries {
+		host, _, _ := strings.Cut(registry, ":")
+		if _, err := net.DefaultResolver.LookupHost(ctx, host); err != nil {
+			warnings = append(warnings, "Warning: this host cannot resolve "+host+". Check the spelling, "+
+				"unless the host is offline or uses an HTTP proxy.")
+		}
+	}
+	return warnings
 }
 
 // previewSetup plans an engine's setup as if the node already mirrored o.registries. It returns warnings instead of

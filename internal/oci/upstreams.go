@@ -35,7 +35,8 @@ func CheckUpstream(name string) error {
 			"private images: list each registry that you trust by its full name", name)
 	case !upstreamPattern.MatchString(name):
 		return fmt.Errorf(
-			"%q is not a valid upstream name: expected a host such as ghcr.io or registry.example.com:5000", name)
+			"%q is not a valid upstream name: expected a lowercase host such as ghcr.io or registry.example.com:5000",
+			name)
 	case name != DockerHub && SameRegistry(name, DockerHub):
 		return fmt.Errorf("%s is an alias of docker.io: use docker.io", name)
 	}

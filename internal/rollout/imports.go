@@ -18,7 +18,7 @@ const maxTagsPerRequest = 5000
 func (o *Operator) parseImported(text string) (oci.Image, error) {
 	image, short, err := o.parseName(text)
 	if errors.Is(err, oci.ErrNameUnknown) {
-		return image, fmt.Errorf("%w, even if they cannot reach it", err) // continues parseName's advice
+		return image, fmt.Errorf("%w; the hosts need no access to the registry", err)
 	}
 	if short != "" {
 		return image, fmt.Errorf("%w name %.200q: omit the digest, which is read from the archive",

@@ -40,7 +40,8 @@ func (o *Operator) parseName(text string) (image oci.Image, short string, err er
 			err = errors.New("a digest must have at least six hex digits")
 		}
 		if errors.Is(err, oci.ErrNameUnknown) {
-			err = fmt.Errorf("%w; if you trust this registry, run p2pctl setup --registry HOST on all hosts", err)
+			err = fmt.Errorf("%w; if you trust it, run p2pctl setup --registry HOST on all hosts (see own-images.md)",
+				err)
 		}
 		return image, "", fmt.Errorf("%w image %.200q: %w", imageapi.ErrInvalid, text, err)
 	}

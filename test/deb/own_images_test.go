@@ -33,6 +33,13 @@ func TestOwnImagesGuide(t *testing.T) {
 	}
 
 	runSteps(t, f.hosts, []step{
+		{"stopped node", func(*testing.T) {
+			const typo = "p2pctl setup --registry regsitry.example.com"
+			first.run("cp /etc/p2pd/p2pd.yaml /root")
+			first.mustExit(4, add, "p2pd is not running")
+			first.mustExit(0, typo, "cannot resolve regsitry.example.com", "when p2pd starts")
+			first.run("! systemctl is-active p2pd && grep regsitry /etc/p2pd/p2pd.yaml && cp /root/p2pd.yaml /etc/p2pd")
+		}},
 		{"join lists unmirrored registry", f.testJoinListsUnmirrored},
 		{"dry run and missing consent change nothing", func(*testing.T) {
 			const state = "cat /etc/p2pd/p2pd.yaml; systemctl show -P MainPID p2pd docker"
@@ -66,11 +73,11 @@ func TestOwnImagesGuide(t *testing.T) {
 			f.testGuideCheck(t, page.Take("p2pctl pulls"), page.Take("UPSTREAM"))
 		}},
 		{"registry with private CA", func(t *testing.T) {
-			f.testGuideCA(t, page.Take("install -m"), page.Take("ca_file"))
+			f.testGuideCA(t, page.Take("install -m"), page.Take("ca_file"), page.Take("config check"))
 		}},
 		{"removed registry is pulled directly", func(t *testing.T) {
 			first.run(`sed -i 's/"` + ownRegistry + `": {}, //' /etc/p2pd/p2pd.yaml`)
-			first.run(inHome(strings.TrimSpace(page.Take("restart p2pd")) + " --yes"))
+			first.run(inHome(strings.TrimSpace(page.Take("setup docker")) + " --yes"))
 
 			u := f.addPrivate(t, ownRegistry)
 			first.run("docker pull " + u.name)
@@ -154,7 +161,7 @@ func (f *proxyFarm) testGuideCheck(t *testing.T, commands, sample string) {
 }
 
 // testGuideCA adds a second registry, whose CA only Docker trusts at first, to a host that already uses the proxy.
-func (f *proxyFarm) testGuideCA(t *testing.T, install, setting string) {
+func (f *proxyFarm) testGuideCA(t *testing.T, install, setting, restart string) {
 	const name = "harbor.corp"
 	const add = "p2pctl setup docker --yes --registry " + name
 	f.addWithOwnCA(t, name)
@@ -166,7 +173,7 @@ func (f *proxyFarm) testGuideCA(t *testing.T, install, setting string) {
 
 	_, entry, _ := strings.Cut(strings.TrimSpace(setting), ownRegistry+": ")
 	h.run(inHome("cp /etc/docker/certs.d/" + name + "/ca.crt .\n" + install))
-	h.run(`sed -i 's|"` + name + `": {}|` + name + ": " + entry + `|' /etc/p2pd/p2pd.yaml && systemctl restart p2pd`)
+	h.run(`sed -i 's|"` + name + `": {}|` + name + ": " + entry + `|' /etc/p2pd/p2pd.yaml && ` + restart)
 	h.mustPrint("systemctl reset-failed docker; "+add+" | grep "+name, "all pulls use the farm")
 
 	u := f.addPrivate(t, name)
@@ -203,5 +210,34 @@ func TestProxyTrustsDockerHubCAForAlias(t *testing.T) {
 		u := f.addPrivate(t, "docker.io")
 		h.run("systemctl reset-failed; systemctl restart p2pd-proxy && docker pull " + u.name)
 		h.until(u.Layers[0].Digest.Hex(), "find /var/lib/p2pd/ -type f")
+	}
+}
+
+// containerd must be able to get a token for the node from a registry with a private CA. Otherwise, it silently pulls
+// private images from the registry instead.
+func TestContainerdCachesPrivateImagesWithOwnCA(t *testing.T) {
+	systemtest.OnlyLong(t, "TestHostsFileRepeatsTLSSettingsForNode covers the generated settings")
+	t.Parallel()
+	const name = "harbor.corp"
+
+	for version, install := range map[string]string{"1.6": docker20, "1.7": docker26, "2": docker29} {
+		t.Run(version, func(t *testing.T) {
+			t.Parallel()
+			e := newAttackedEngine(t, "containerd", install+runCRI)
+			h := e.host
+			e.addWithOwnCA(t, name)
+			h.run("cp -r /etc/docker/certs.d /etc/containerd && rm -r /etc/docker")
+			h.run("sed -i 's|^upstreams: {|&" + name + ": {ca_file: /etc/p2pd/" + name + ".crt}, |' /etc/p2pd/p2pd.yaml")
+			h.run("p2pctl setup containerd --reload-timeout 3m --registry " + name)
+
+			cached := e.addPrivate(t, name)
+			_, err := e.pull(cached.name)
+			check(t, err)
+			h.until(cached.Layers[0].Digest.Hex(), "find /var/lib/p2pd/ -type f")
+
+			h.run("systemctl stop p2pd")
+			_, err = e.pull(e.addPrivate(t, name).name)
+			check(t, err)
+		})
 	}
 }

@@ -111,7 +111,7 @@ func dockerHostsDir(e Engine) string { return filepath.Join(e.Dir, "certs.d") }
 
 // hosts returns dockerd's hostsTree. The "referrers" capability requires Docker 29.1 or later.
 func (i dockerInfo) hosts(e Engine) hostsTree {
-	return hostsTree{configPath: dockerHostsDir(e), referrers: i.isAtLeast(29, 1)}
+	return hostsTree{configPath: dockerHostsDir(e), referrers: i.isAtLeast(29, 1), isAnonymous: true}
 }
 
 // pullsWithHostsFiles reports whether "docker pull" reads hosts.toml files.

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
+	"reflect"
 	"regexp"
 	"slices"
 	"strings"
@@ -28,6 +29,8 @@ type hostsTree struct {
 	// referrers is true if hosts.toml should list the "referrers" capability. It must be false for older engines, which
 	// ignore any file that lists it.
 	referrers bool
+	// isAnonymous is true if the engine sends no credentials to mirrors.
+	isAnonymous bool
 	// hub adds the entries that dockerd needs in Docker Hub's file. It is nil for containerd.
 	hub *hubFile
 	// previous holds the node's previous addresses, which planHost removes. It is set by plan.
@@ -137,7 +140,44 @@ func (h hostsTree) withNode(registry, text string, m Mirror) (string, error) {
 		}
 	}
 
-	return h.withHost(text, m)
+	text, err := h.withHost(text, m)
+	if err != nil || h.isAnonymous {
+		return text, err
+	}
+	return withRegistryTLS(text, registry)
+}
+
+// withRegistryTLS copies the registry's TLS settings to the first host in a hosts.toml, which must be the node.
+//
+// When the node asks for credentials, containerd contacts the registry's token service with the TLS settings of the
+// node's entry. If that fails, it pulls from the registry instead. The settings also make containerd try HTTPS on the
+// node's port before it falls back to plain HTTP.
+func withRegistryTLS(text, registry string) (_ string, err error) {
+	var all table
+	_, _ = toml.Decode(text, &all) // withHost has checked the syntax
+	urls, _ := hosts(text)
+
+	settings := all
+	for _, address := range slices.Backward(urls[1:]) {
+		if target, err := parseMirror(address); err == nil && oci.SameRegistry(target.Host, registry) {
+			settings, _ = lookup(all, "host", address).(table)
+		}
+	}
+
+	for _, name := range []string{"skip_verify", "client", "ca"} { // withValue inserts each before the previous one
+		key := toml.Key{"host", urls[0], name}
+		if reflect.DeepEqual(lookup(all, key...), settings[name]) {
+			continue
+		}
+
+		if text, err = withOriginalValue(text, "", key); err == nil && settings[name] != nil {
+			text, err = withValue(text, key, settings[name])
+		}
+		if err != nil {
+			return "", err
+		}
+	}
+	return text, nil
 }
 
 // isFromSetup reports whether a hosts.toml contains only settings written by setup.

@@ -5,9 +5,17 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
+
+	"github.com/BurntSushi/toml"
 )
 
 const nodeHost = "[host.\"http://127.0.0.1:5000\"]\n  capabilities = [\"pull\", \"resolve\"]\n"
+
+// withTLSSettings returns a hosts.toml that has the given lines both at the top level and in the node's entry.
+func withTLSSettings(lines ...string) string {
+	inEntry := strings.Replace(nodeHost, "\n", "\n  "+strings.Join(lines, "\n  ")+"\n", 1)
+	return strings.Join(lines, "\n") + "\n" + inEntry
+}
 
 // twoHostsDirs writes files to a temporary directory, dir, and returns an engine whose config_path lists dir/first and
 // dir/second.
@@ -28,11 +36,11 @@ func TestHostsFileCopiesSettingsThatItOverrides(t *testing.T) {
 	}{
 		"certificates in same directory": {
 			map[string]string{"first/ghcr.io/a.crt": "a", "first/ghcr.io/b.cert": "b", "first/ghcr.io/b.key": "b"},
-			`ca = ["DIR/first/ghcr.io/a.crt"]` + "\n" +
-				`client = [["DIR/first/ghcr.io/b.cert", "DIR/first/ghcr.io/b.key"]]` + "\n" + nodeHost,
+			withTLSSettings(`ca = ["DIR/first/ghcr.io/a.crt"]`,
+				`client = [["DIR/first/ghcr.io/b.cert", "DIR/first/ghcr.io/b.key"]]`),
 		},
 		"certificate in second directory": {
-			map[string]string{"second/ghcr.io/ca.crt": "a"}, `ca = ["DIR/second/ghcr.io/ca.crt"]` + "\n" + nodeHost,
+			map[string]string{"second/ghcr.io/ca.crt": "a"}, withTLSSettings(`ca = ["DIR/second/ghcr.io/ca.crt"]`),
 		},
 		"_default overrides second directory": {
 			map[string]string{
@@ -60,6 +68,36 @@ func TestHostsFileCopiesSettingsThatItOverrides(t *testing.T) {
 	}
 }
 
+// containerd requests tokens with the TLS settings of the host that sent the challenge, so the node's entry needs the
+// registry's settings. Otherwise, private images from a registry with a private CA would bypass the farm.
+func TestHostsFileRepeatsTLSSettingsForNode(t *testing.T) {
+	nodeCA := func(path string) any {
+		var all table
+		_, err := toml.DecodeFile(path, &all)
+		must(t, err)
+		return lookup(all, "host", mirror.url(), "ca")
+	}
+
+	for _, text := range []string{
+		"ca = 'own.pem'\n",
+		"ca = 'other.pem'\n[host.'https://ghcr.io']\nca = 'own.pem'\n",
+	} {
+		e, _ := twoHostsDirs(t, map[string]string{"first/ghcr.io/hosts.toml": text})
+		path := filepath.Join(e.Dir, "ghcr.io", hostsFile)
+
+		apply(t, e, mirror)
+		if got := nodeCA(path); got != "own.pem" {
+			t.Errorf("node's ca after setup with %q = %v; want own.pem", text, got)
+		}
+
+		editFile(t, path, "ca = 'own.pem'\n", "")
+		apply(t, e, mirror)
+		if got := nodeCA(path); got != nil {
+			t.Errorf("node's ca after the registry's ca was removed from %q = %v; want none", text, got)
+		}
+	}
+}
+
 func TestHostsFileTracksCertificateChanges(t *testing.T) {
 	e, _ := twoHostsDirs(t, nil)
 	path := filepath.Join(e.Dir, "ghcr.io", hostsFile)
@@ -68,7 +106,7 @@ func TestHostsFileTracksCertificateChanges(t *testing.T) {
 
 	editFile(t, certificate, "", "a")
 	apply(t, e, mirror)
-	checkFile(t, path, copyHeader+`ca = ["`+certificate+"\"]\n"+nodeHost)
+	checkFile(t, path, copyHeader+withTLSSettings(`ca = ["`+certificate+`"]`))
 
 	must(t, Change{Path: certificate}.write())
 	apply(t, e, mirror)
@@ -108,7 +146,7 @@ func TestHostsFileMadePrivateWhenHeadersAdded(t *testing.T) {
 	const header = "[header]\nAuthorization = 'Basic secret'\n"
 	editFile(t, filepath.Join(dir, "second/ghcr.io", hostsFile), "true\n", "true\n"+header)
 	apply(t, e, mirror)
-	checkFile(t, path, copyHeader+"skip_verify = true\n"+nodeHost+header)
+	checkFile(t, path, copyHeader+withTLSSettings("skip_verify = true")+header)
 
 	info, err := os.Stat(path)
 	must(t, err)

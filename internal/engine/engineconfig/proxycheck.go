@@ -84,7 +84,8 @@ func (e Engine) proxyRoutes(ctx context.Context, info dockerInfo, m Mirror) func
 		}
 
 		if _, err := e.proxiedRegistry(ctx, info, m, oci.CanonicalUpstream(registry)); err != nil {
-			route.Reason = "the proxy does not intercept this registry because " + err.Error()
+			route.Reason = "the proxy does not intercept this registry because " + err.Error() +
+				"; see own-images.md"
 		} else {
 			route.Reason = "the proxy is not handling pulls from this registry; run p2pctl setup docker --proxy again"
 		}

@@ -257,7 +257,9 @@ func inspectRegistries(ctx context.Context, e Engine, m Mirror) (prober, error) 
 		if reason != "" && !isManual {
 			return Route{Registry: registry, Coverage: BypassesFarm, Reason: reason}
 		}
-		return Route{Registry: registry, Coverage: PublicOnly, Reason: e.Name + " does not send credentials to mirrors"}
+		reason = e.Name + " does not send credentials to mirrors, so it bypasses the farm for private images that " +
+			"are not shared"
+		return Route{Registry: registry, Coverage: PublicOnly, Reason: reason}
 	}
 
 	return p, err

@@ -62,6 +62,8 @@ func TestSetupAndUndoKeepOtherSettings(t *testing.T) {
 		v3   = "version = 3\n[plugins.other]\nconfig_path = ''\n[plugins.'io.containerd.cri.v1.images'.registry]\n"
 	)
 
+	hostWithCA := strings.Replace(host, "\n", "\n  ca = \"a\"\n", 1)
+
 	// An empty undone field means that Undo must restore the original text exactly.
 	for _, c := range []struct{ engine, file, before, after, undone string }{
 		{"docker", "daemon.json", "", "{\n  \"registry-mirrors\": [\"http://127.0.0.1:5000\"]\n}\n", "{}\n"},
@@ -84,7 +86,7 @@ func TestSetupAndUndoKeepOtherSettings(t *testing.T) {
 			"containerd", "certs.d/ghcr.io/hosts.toml", "server = 'a'\n\n[host.b]\n",
 			"server = 'a'\n\n" + host + "[host.b]\n", "",
 		},
-		{"containerd", "certs.d/ghcr.io/hosts.toml", "ca = 'a'", "ca = 'a'\n" + host, "ca = 'a'\n"},
+		{"containerd", "certs.d/ghcr.io/hosts.toml", "ca = 'a'", "ca = 'a'\n" + hostWithCA, "ca = 'a'\n"},
 		{"containerd", "certs.d/_default/hosts.toml", "ca = 'a'", "ca = 'a'", ""},
 	} {
 		e, path := engineWith(t, c.engine, c.file, c.before)
