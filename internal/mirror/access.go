@@ -34,11 +34,17 @@ type accessControl struct {
 	permissions *auth.Permissions
 	secret      *auth.Secret                     // derives the keys for permissions
 	onlyPublic  *lru.Cache[oci.Repository, bool] // true if clients have pulled only public content
-	limited     *recent.Set[oci.Repository]      // see checkRetryPause
+	limited     *recent.Set[quota]               // see checkRetryPause
 
 	// These caches are used by lookUpOpen.
 	denied     *lru.Cache[oci.Repository, error]    // last rejection of an anonymous request
 	servedOpen *lru.Cache[oci.Repository, struct{}] // public or shared content has been served
+}
+
+// A quota identifies the requests that share an upstream's rate limit. Anonymous requests are limited separately.
+type quota struct {
+	repo          oci.Repository
+	authenticated bool
 }
 
 func newAccessControl(names *resolver) *accessControl {
@@ -48,7 +54,7 @@ func newAccessControl(names *resolver) *accessControl {
 		permissions: auth.NewPermissions(maxPermissions),
 		secret:      auth.NewSecret(),
 		onlyPublic:  lru.New[oci.Repository, bool](maxRepositories, 0),
-		limited:     recent.NewSet[oci.Repository](checkRetryPause),
+		limited:     recent.NewSet[quota](checkRetryPause),
 		denied:      lru.New[oci.Repository, error](maxRepositories, rejectionTTL),
 		servedOpen:  lru.New[oci.Repository, struct{}](maxRepositories, 0),
 	}
@@ -81,7 +87,8 @@ func (a *accessControl) authorize(ctx context.Context, caller auth.Caller, k cac
 // the repository, because waiting again for every layer would delay the engine's fallback to the upstream (P16).
 func (a *accessControl) authorizeUnpadded(ctx context.Context, caller auth.Caller, k cacheKey) (entry, error) {
 	deadline := time.Now().Add(checkRetryWindow)
-	mayRetry := k.kind == tracker.StatBlob && !a.limited.Has(k.repo)
+	used := quota{k.repo, hasUpstreamCredentials(caller)}
+	mayRetry := k.kind == tracker.StatBlob && !a.limited.Has(used)
 
 	for retries := 0; ; retries++ {
 		e, err := a.decide(ctx, caller, k)
@@ -98,7 +105,7 @@ func (a *accessControl) authorizeUnpadded(ctx context.Context, caller auth.Calle
 		}
 
 		if retries > 0 && isRateLimited(err) && ctx.Err() == nil {
-			a.limited.Add(k.repo)
+			a.limited.Add(used)
 		}
 		return e, err
 	}
@@ -178,6 +185,9 @@ func (a *accessControl) lookUpOpen(ctx context.Context, k cacheKey) (entry, erro
 	e, err := a.names.lookUp(ctx, k, withoutCredentials)
 	if isRepositoryDenial(k, err) && !errors.Is(err, oci.ErrInconclusive) {
 		a.denied.Set(k.repo, err)
+	}
+	if isRateLimited(err) {
+		a.names.served.unconfirmed.Add(k.repo)
 	}
 	return e, err
 }

@@ -56,14 +56,13 @@ type identity struct {
 
 // A rejection records the last anonymous request for a repository that the upstream rejected.
 type rejection struct {
-	key cacheKey
 	err error
 	at  time.Time
 }
 
 // assumedPrivateAge is the initial age of a repository link that is marked Private without an anonymous attempt. The
 // newest link prevails when servers copy each other's entries, so this keeps it from replacing a public link that
-// another server has just recorded (P12). Private links do not expire, so the age has no other effect.
+// another server has just recorded (P12). Private links do not expire, so the age causes no extra requests.
 const assumedPrivateAge = time.Minute
 
 // tryIdentities calls request with each identity that r permits, and returns the first successful entry. The entry is
@@ -108,11 +107,11 @@ func (u *Upstreams) tryIdentities(
 		if err == nil {
 			isHidden := isMissing(anonymousErr) && !k.isList()
 			if isHidden && !r.skipRejectionCache {
-				u.rejections.Set(k.repo, rejection{k, anonymousErr, sent})
+				u.recordRejection(k, rejection{anonymousErr, sent})
 			}
 
 			e.At = sent
-			if r.likelyPrivate && who.client != "" && anonymousErr == nil {
+			if r.likelyPrivate && identities[0].client != "" && !who.anonymous && anonymousErr == nil {
 				e.At = sent.Add(-assumedPrivateAge)
 			}
 			e.Private = !who.anonymous && !isPublic()
@@ -207,13 +206,11 @@ func (u *Upstreams) skipsAnonymous(k cacheKey, hasCredentials bool) bool {
 		return false
 	}
 
-	switch {
-	case hasCredentials:
+	if hasCredentials {
 		return true
-	case k.kind == tracker.StatBlob: // lookUpOpen already caches blob denials
-		return false
 	}
-	return last.key == k && time.Since(last.at) < u.config(k.repo).TagTTL
+	at, rejected := u.rejectedKeys.Get(k)
+	return rejected && time.Since(at) < u.config(k.repo).TagTTL
 }
 
 func (u *Upstreams) recordAnonymousResult(k cacheKey, err error) {
@@ -221,7 +218,14 @@ func (u *Upstreams) recordAnonymousResult(k cacheKey, err error) {
 	case err == nil && !k.isList():
 		u.rejections.Remove(k.repo)
 	case isRepositoryDenial(k, err):
-		u.rejections.Set(k.repo, rejection{k, err, time.Now()})
+		u.recordRejection(k, rejection{err, time.Now()})
+	}
+}
+
+func (u *Upstreams) recordRejection(k cacheKey, r rejection) {
+	u.rejections.Set(k.repo, r)
+	if k.kind != tracker.StatBlob { // lookUpOpen caches blob denials
+		u.rejectedKeys.Set(k, r.at)
 	}
 }
 

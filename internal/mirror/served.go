@@ -7,11 +7,15 @@ import (
 
 	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/internal/support/lru"
+	"github.com/pullonce/pullonce/internal/support/recent"
 )
 
 const (
 	// servedTTL is how long a manifest is tracked after it is served.
 	servedTTL = 3 * time.Minute
+	// unconfirmedTTL is how long a rate limit keeps a repository's manifests from counting as evidence of private
+	// blobs. It exceeds servedTTL plus the default lifetime of the permission that a client gains during the limit.
+	unconfirmedTTL = 10 * time.Minute
 	// renewManifestAfter is the minimum interval between resets of a tracked manifest's TTL.
 	renewManifestAfter = time.Minute
 	// maxRecentRepositories limits the number of tracked repositories, and maxRecentManifests limits the number of
@@ -26,10 +30,16 @@ const (
 type servedManifests struct {
 	mu     sync.Mutex // serializes updates to recent
 	recent *lru.Cache[oci.Repository, []recentManifest]
+	// unconfirmed holds the repositories in which an anonymous lookup was recently rate limited. Their manifests may be
+	// marked as private although they are public.
+	unconfirmed *recent.Set[oci.Repository]
 }
 
 func newServedManifests() *servedManifests {
-	return &servedManifests{recent: lru.New[oci.Repository, []recentManifest](maxRecentRepositories, servedTTL)}
+	return &servedManifests{
+		recent:      lru.New[oci.Repository, []recentManifest](maxRecentRepositories, servedTTL),
+		unconfirmed: recent.NewSet[oci.Repository](unconfirmedTTL),
+	}
 }
 
 type recentManifest struct {
@@ -93,13 +103,13 @@ func (r recentManifest) indexOf(d oci.Digest) int {
 }
 
 // isLikelyPrivate reports whether a recently served private manifest of repo lists d, and no public or shared manifest
-// does.
+// does. It returns false after a recent rate limit, which makes public manifests appear private.
 func (s *servedManifests) isLikelyPrivate(repo oci.Repository, d oci.Digest) bool {
 	list, _ := s.recent.Get(repo)
 	isListed := slices.ContainsFunc(list, func(one recentManifest) bool {
 		return time.Since(one.at) < servedTTL && one.indexOf(d) >= 0
 	})
-	return isListed && !s.isListedInOpenManifest(repo, d)
+	return isListed && !s.isListedInOpenManifest(repo, d) && !s.unconfirmed.Has(repo)
 }
 
 // isListedInOpenManifest reports whether a recently served public or shared manifest of repo lists d.

@@ -29,6 +29,7 @@ type Upstreams struct {
 	cache             *entryCache
 	credentials       *ClientCredentials
 	rejections        *lru.Cache[oci.Repository, rejection]
+	rejectedKeys      *lru.Cache[cacheKey, time.Time]             // when each tag or manifest was last rejected
 	needsVerification func(context.Context, cacheKey, entry) bool // set to resolver.needsVerification by New
 }
 
@@ -36,11 +37,12 @@ type Upstreams struct {
 // reachable. It returns all configuration errors, joined.
 func OpenUpstreams(cfg Config, store *blobstore.Store, log *slog.Logger) (*Upstreams, error) {
 	u := &Upstreams{
-		cfg:        cfg,
-		clients:    make(map[string]*upstream.Client),
-		cache:      newEntryCache(store, log),
-		rejections: lru.New[oci.Repository, rejection](maxRepositories, 0),
-		unmirrored: lru.New[string, struct{}](maxUnmirrored, unmirroredTTL),
+		cfg:          cfg,
+		clients:      make(map[string]*upstream.Client),
+		cache:        newEntryCache(store, log),
+		rejections:   lru.New[oci.Repository, rejection](maxRepositories, 0),
+		rejectedKeys: lru.New[cacheKey, time.Time](maxRepositories, rejectionTTL),
+		unmirrored:   lru.New[string, struct{}](maxUnmirrored, unmirroredTTL),
 	}
 	u.credentials = newClientCredentials(u.client)
 

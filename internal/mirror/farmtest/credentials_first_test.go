@@ -8,6 +8,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/pullonce/pullonce/internal/auth"
+	"github.com/pullonce/pullonce/internal/mirror"
 	"github.com/pullonce/pullonce/internal/oci"
 	trackerpb "github.com/pullonce/pullonce/proto/tracker"
 	transferpb "github.com/pullonce/pullonce/proto/transfer"
@@ -288,4 +290,62 @@ func TestAgentCannotHidePublicImageWithFlag(t *testing.T) {
 		m.failUpstream(http.StatusServiceUnavailable)
 		pullAll(t, r, m.Nodes...)
 	})
+}
+
+// A manifest that was fetched with credentials only because of a rate limit is no evidence that its layers are private.
+// They must remain available to anonymous clients during an outage (P15).
+func TestCredentialsFirstIgnoresRateLimitedManifest(t *testing.T) {
+	inMirrorFarm(t, func(m mirrorFarm) {
+		m.Hub.SetPublic(testfarm.SecretRepo)
+		r, objects := m.putSpreadImage(1)
+		token := "Bearer " + m.token("bob")
+
+		limit := m.Hub.MustFault(hub.Fault{Anonymous: true, Do: hub.Status, Status: http.StatusTooManyRequests})
+		m.wantWithToken(http.StatusOK, token, objects[0], m.Agent)
+		m.wantFaulted()
+		testfarm.NoError(m.T, m.Hub.ClearFault(limit))
+
+		for _, object := range objects[1:] {
+			m.wantWithToken(http.StatusOK, token, object, m.Agent)
+		}
+		time.Sleep(5 * time.Second)
+		m.Want(http.StatusOK, "", objects[0], m.Agent) // an engine that has the layers requests only the tag
+
+		time.Sleep(testfarm.MirrorTagTTL)
+		m.failUpstream(http.StatusServiceUnavailable)
+		pullAll(m.T, r, m.Nodes...)
+	})
+}
+
+// After the farm's credentials lose access to a shared repository, an authorized client's pull must replace the
+// recorded rejections, so that the client can still pull during an outage (P15).
+func TestCredentialsFirstKeepsLinksAfterLostSharing(t *testing.T) {
+	pattern, err := auth.ParsePattern(testfarm.SecretRepo)
+	testfarm.NoError(t, err)
+	share := testfarm.ChangeUpstream(func(u *mirror.Upstream) { u.Shared = []auth.Pattern{pattern} })
+
+	inMirrorFarm(t, func(m mirrorFarm) {
+		_, objects := m.putSpreadImage(1)
+		for _, object := range objects {
+			m.Want(http.StatusOK, "", object, m.Server)
+		}
+
+		time.Sleep(62 * time.Minute) // the links expire
+		m.restrict("alice")
+		for _, object := range objects {
+			m.Get(m.Server, "", object)
+		}
+
+		token := "Bearer " + m.token("alice")
+		pull := func() {
+			for _, object := range objects {
+				m.wantWithToken(http.StatusOK, token, object, m.Server)
+			}
+		}
+		pull()
+		time.Sleep(5 * time.Second)
+
+		m.failUpstream(http.StatusServiceUnavailable)
+		pull()
+	}, testfarm.MirrorCredentials, share)
 }

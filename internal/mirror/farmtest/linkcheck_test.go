@@ -157,3 +157,30 @@ func TestLayerLookupNotRetriedWithCredentialsIfPublic(t *testing.T) {
 		}
 	})
 }
+
+// Upstreams limit anonymous and authenticated requests separately, so an anonymous client must not be able to suspend
+// the retries for clients with credentials (P16).
+func TestLayerLookupRetriesSurviveAnonymousLimit(t *testing.T) {
+	inMirrorFarm(t, func(m mirrorFarm) {
+		_, objects := m.putSpreadImage(1)
+		token := "Bearer " + m.token("alice")
+
+		limit := m.Hub.MustFault(hub.Fault{Anonymous: true, Do: hub.Status, Status: http.StatusTooManyRequests})
+		m.Get(m.Server, "", objects[2])
+		m.wantFaulted()
+		testfarm.NoError(m.T, m.Hub.ClearFault(limit))
+		time.Sleep(20 * time.Second)
+
+		m.wantWithToken(http.StatusOK, token, objects[0], m.Server)
+		m.Hub.Reset()
+		m.Hub.MustFault(hub.Fault{
+			Kind:   hub.Blob,
+			Method: http.MethodHead,
+			Count:  1,
+			Do:     hub.Status,
+			Status: http.StatusTooManyRequests,
+		})
+		m.wantWithToken(http.StatusOK, token, objects[1], m.Server)
+		m.wantFaulted()
+	})
+}

@@ -84,3 +84,24 @@ func TestTokenFromPublicPeriodGrantsNoPermission(t *testing.T) {
 		}
 	})
 }
+
+// Engines without credentials may request several private tags of a repository concurrently. Each tag's denial must be
+// cached, because a flood of rejected requests could get the farm banned.
+func TestDenialIsCachedForEachTag(t *testing.T) {
+	inMirrorFarm(t, func(m mirrorFarm) {
+		m.Push("a", "a")
+		m.Push("b", "b")
+		requestBoth := func() {
+			m.Want(http.StatusUnauthorized, "", "manifests/a", m.Server)
+			m.Want(http.StatusUnauthorized, "", "manifests/b", m.Server)
+		}
+
+		requestBoth()
+		m.Hub.Reset()
+		requestBoth()
+
+		if got := m.Hub.Stats().Challenges; got != 0 {
+			m.T.Errorf("repeating two denied requests caused %d upstream requests; want 0", got)
+		}
+	})
+}
