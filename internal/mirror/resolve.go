@@ -36,7 +36,7 @@ func (m *Mirror) Document(ctx context.Context, q tracker.Query) (tracker.Respons
 	if err != nil {
 		// Nodes list different upstreams while an operator adds one. The caller would take oci.ErrNameUnknown for the
 		// registry's response, instead of trying another node.
-		return tracker.Response{}, oci.FarmError(k.repo.Upstream + " is not configured as an upstream on this server")
+		return tracker.Response{}, tracker.ErrNotMirrored
 	}
 	if q.CheckToken {
 		return probeCredential(ctx, client.As(upstream.ClientIdentity(bearer(q.Token))), k)

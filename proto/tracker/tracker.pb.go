@@ -680,6 +680,7 @@ type DocumentReply struct {
 	Shared        bool                   `protobuf:"varint,9,opt,name=shared,proto3" json:"shared,omitempty"`                          // the farm's own credentials were used, for a repository configured as shared
 	Gone          bool                   `protobuf:"varint,10,opt,name=gone,proto3" json:"gone,omitempty"`                             // with cached_only: the upstream denied the last request or reported "not found"
 	AgeMs         int64                  `protobuf:"varint,11,opt,name=age_ms,json=ageMs,proto3" json:"age_ms,omitempty"`              // time since the upstream was queried
+	Declined      bool                   `protobuf:"varint,12,opt,name=declined,proto3" json:"declined,omitempty"`                     // with error: the server does not mirror the upstream, so the caller should try another server
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -789,6 +790,13 @@ func (x *DocumentReply) GetAgeMs() int64 {
 		return x.AgeMs
 	}
 	return 0
+}
+
+func (x *DocumentReply) GetDeclined() bool {
+	if x != nil {
+		return x.Declined
+	}
+	return false
 }
 
 type ManifestRequest struct {
@@ -1096,7 +1104,7 @@ const file_proto_tracker_tracker_proto_rawDesc = "" +
 	"\x11KIND_GET_MANIFEST\x10\x02\x12\x12\n" +
 	"\x0eKIND_STAT_BLOB\x10\x03\x12\x12\n" +
 	"\x0eKIND_LIST_TAGS\x10\x04\x12\x17\n" +
-	"\x13KIND_LIST_REFERRERS\x10\x05\"\xb5\x02\n" +
+	"\x13KIND_LIST_REFERRERS\x10\x05\"\xd1\x02\n" +
 	"\rDocumentReply\x12+\n" +
 	"\x05error\x18\x01 \x01(\v2\x15.pullonce.peers.ErrorR\x05error\x12\x16\n" +
 	"\x06digest\x18\x02 \x01(\tR\x06digest\x12\x1d\n" +
@@ -1111,7 +1119,8 @@ const file_proto_tracker_tracker_proto_rawDesc = "" +
 	"\x06shared\x18\t \x01(\bR\x06shared\x12\x12\n" +
 	"\x04gone\x18\n" +
 	" \x01(\bR\x04gone\x12\x15\n" +
-	"\x06age_ms\x18\v \x01(\x03R\x05ageMs\")\n" +
+	"\x06age_ms\x18\v \x01(\x03R\x05ageMs\x12\x1a\n" +
+	"\bdeclined\x18\f \x01(\bR\bdeclined\")\n" +
 	"\x0fManifestRequest\x12\x16\n" +
 	"\x06digest\x18\x01 \x01(\tR\x06digest\"#\n" +
 	"\rManifestReply\x12\x12\n" +

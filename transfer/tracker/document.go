@@ -12,7 +12,12 @@ import (
 	"github.com/pullonce/pullonce/internal/farm/peers"
 	"github.com/pullonce/pullonce/internal/oci"
 	trackerpb "github.com/pullonce/pullonce/proto/tracker"
+	"github.com/pullonce/pullonce/transfer/search"
 )
+
+// ErrNotMirrored is the error that Documents returns for an upstream that this server does not list. It wraps
+// oci.ErrUnavailable. The caller tries the remaining servers, however many of them return this error.
+var ErrNotMirrored = oci.FarmError("the server does not mirror this registry")
 
 // Document handles another node's query about a tag, manifest, blob or list. Errors such as "not found" are returned in
 // the reply.
@@ -29,7 +34,7 @@ func (s *service) Document(ctx context.Context, q *trackerpb.DocumentRequest) (*
 
 	a, err := s.documents.Document(ctx, query)
 	if err != nil {
-		return &trackerpb.DocumentReply{Error: peers.EncodeError(err)}, nil
+		return &trackerpb.DocumentReply{Error: peers.EncodeError(err), Declined: errors.Is(err, ErrNotMirrored)}, nil
 	}
 
 	_ = s.t.parts.Peers.Upload.Spend(int64(len(a.Body)))
@@ -124,6 +129,9 @@ func encodeResponse(a Response) *trackerpb.DocumentReply {
 
 // decodeResponse returns the response or error in reply. server identifies the sender in error messages.
 func decodeResponse(server string, reply *trackerpb.DocumentReply) (a Response, err error) {
+	if reply.GetDeclined() {
+		return Response{}, fmt.Errorf("%w: server %s does not mirror the registry", search.ErrDeclined, server)
+	}
 	if reply.GetError() != nil {
 		return Response{}, peers.DecodeError(reply.GetError(), server, oci.Digest{})
 	}

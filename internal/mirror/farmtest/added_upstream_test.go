@@ -19,10 +19,13 @@ func TestAddedUpstreamWorksBeforeAllHostsHaveIt(t *testing.T) {
 	const added = "own.example"
 
 	// Nodes 0 to 2 are servers, and nodes 3 and 4 are agents.
-	for name, c := range map[string]struct{ updated []int }{
-		"all but one server": {[]int{0, 1, 3, 4}},
-		"one server":         {[]int{0, 3}},
-		"only agents":        {[]int{3, 4}},
+	for name, c := range map[string]struct {
+		updated  []int
+		noEgress bool // node 3 depends on finding the updated server
+	}{
+		"all but one server": {updated: []int{0, 1, 3, 4}},
+		"one server":         {updated: []int{0, 3}, noEgress: true},
+		"only agents":        {updated: []int{3, 4}},
 	} {
 		t.Run(name, func(t *testing.T) {
 			testfarm.Test(t, func(t *testing.T) {
@@ -33,6 +36,9 @@ func TestAddedUpstreamWorksBeforeAllHostsHaveIt(t *testing.T) {
 					Change: func(i int, config *node.Config) {
 						if slices.Contains(c.updated, i) {
 							config.Mirror.Upstreams[added] = testfarm.HubAsOther(config)
+						}
+						if i == 3 && c.noEgress {
+							config.Egress = node.EgressNo
 						}
 					},
 				})
@@ -45,7 +51,7 @@ func TestAddedUpstreamWorksBeforeAllHostsHaveIt(t *testing.T) {
 							f.Hub.SetReaders(repo.Path, user)
 						}
 
-						for _, at := range c.updated {
+						for _, at := range slices.Backward(c.updated) {
 							wantAllContent(t, f.Nodes[at], repo, image, testfarm.BearerOf(t, f, user, repo.Path))
 						}
 						testfarm.WantCopies(t, f, image, 1)
