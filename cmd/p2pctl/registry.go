@@ -62,6 +62,10 @@ func (a *app) addRegistries(ctx context.Context, name string, o setupOptions) er
 			return err
 		}
 		o.yes = true
+
+		if node, err = a.planNodeRegistries(ctx, o.registries); err != nil { // the file may have changed meanwhile
+			return err
+		}
 	}
 
 	if err := node.apply(ctx, node.changes); err != nil {
@@ -137,8 +141,7 @@ func (a *app) planNodeRegistries(ctx context.Context, registries []string) (setu
 		return setupPlan{}, fmt.Errorf("p2pd would not start with the new configuration: %w", err)
 	}
 
-	given := engineconfig.Mirror{Pending: registries}
-	m, err := a.mirror(ctx, given)
+	isApplied, err := a.listsUpstreams(ctx, registries)
 	isStopped := err != nil && engineconfig.IsServiceStopped(ctx)
 	if err != nil && !isStopped {
 		return setupPlan{}, err
@@ -156,8 +159,8 @@ func (a *app) planNodeRegistries(ctx context.Context, registries []string) (setu
 	}
 
 	check := func(ctx context.Context) error {
-		m, err := a.mirror(ctx, given)
-		if err == nil && len(m.Pending) > 0 {
+		isApplied, err := a.listsUpstreams(ctx, registries)
+		if err == nil && !isApplied {
 			return fmt.Errorf("the node has not applied the upstreams setting in %s", change.Path)
 		}
 		return err
@@ -165,19 +168,30 @@ func (a *app) planNodeRegistries(ctx context.Context, registries []string) (setu
 
 	switch {
 	case isStopped:
-		check = func(context.Context) error { return nil }
 		plan.done = "The node will mirror " + names + " when p2pd starts."
-	case len(plan.changes) > 0 || len(m.Pending) > 0:
+		plan.apply = func(context.Context, []engineconfig.Change) error { return engineconfig.WriteNodeConfig(change) }
+	case len(plan.changes) > 0 || !isApplied:
 		plan.effects = append(plan.effects, "p2pd restarts.")
 		plan.restarts = true
-	default:
-		return plan, nil
-	}
-
-	plan.apply = func(ctx context.Context, _ []engineconfig.Change) error {
-		return engineconfig.ApplyToNode(ctx, change, check)
+		plan.apply = func(ctx context.Context, _ []engineconfig.Change) error {
+			return engineconfig.ApplyToNode(ctx, change, check)
+		}
 	}
 	return plan, nil
+}
+
+// listsUpstreams reports whether all the registries are in the running node's upstreams setting.
+func (a *app) listsUpstreams(ctx context.Context, registries []string) (bool, error) {
+	if err := a.client.RequireSocket(); err != nil {
+		return false, err
+	}
+	n, err := a.client.Node(ctx, a.queryTimeout())
+
+	isMissing := func(name string) bool {
+		_, isKnown := n.Upstream.Upstreams[name]
+		return !isKnown || slices.Contains(n.Upstream.Builtin, name)
+	}
+	return !slices.ContainsFunc(registries, isMissing), err
 }
 
 // resolveTimeout limits the DNS lookups of unresolvedWarnings.

@@ -121,6 +121,9 @@ func checkUnreachable(
 
 func existingMirrorWarning(e engineconfig.Engine, x engineconfig.ExistingMirror) Result {
 	text := "the farm does not use the existing mirror " + x.URL + " for " + x.Registry
+	if x.BlocksSetup && x.Registry == oci.DockerHubHost { // the engine keeps its mirror, and docker.io is unaffected
+		return Result{e.Name, Notice, text, "to cache these images, use docker.io in their names"}
+	}
 	if e.IsHostsDir {
 		return Result{e.Name, Warning, text, "see " + ExistingMirrorGuide}
 	}

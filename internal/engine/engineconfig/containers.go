@@ -54,10 +54,16 @@ func PlanContainersUndo(path string) (Change, error) {
 	return c, err
 }
 
+// WriteNodeConfig writes c to the node's configuration file, unless c changes nothing. It does not restart the node.
+func WriteNodeConfig(c Change) error {
+	_, err := writeAll([]Change{c})
+	return err
+}
+
 // ApplyToNode writes c to the node's configuration file, restarts the node if it is running, and calls check. If the
 // restart or the check fails, it restores the file and restarts the node again.
 func ApplyToNode(ctx context.Context, c Change, check func(context.Context) error) error {
-	if _, err := writeAll([]Change{c}); err != nil {
+	if err := WriteNodeConfig(c); err != nil {
 		return err
 	}
 

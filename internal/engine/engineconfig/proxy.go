@@ -116,9 +116,12 @@ func (e Engine) PlanProxy(ctx context.Context, m Mirror) (plan ProxyPlan, err er
 	}
 
 	addresses := []string{dockerproxy.Address(m.HostedPrefix)}
-	// The proxy identifies a registry by its address, so the entry for Docker Hub also handles the alias. With a second
-	// entry, the proxy would choose one of the two at random, and could lose Docker Hub's CA certificates.
+	// The proxy identifies a registry by its address. If two names shared an address, it would choose one entry at
+	// random, and could lose the other's CA certificates. The entry for Docker Hub therefore also handles the alias.
 	for _, name := range m.Skip(oci.DockerHubHost).all() {
+		if slices.Contains(addresses, dockerproxy.Address(name)) { // such as ghcr.io and ghcr.io:443
+			continue
+		}
 		if registry, err := e.proxiedRegistry(ctx, info, m, name); err == nil {
 			config.Registries[name] = registry
 			addresses = append(addresses, dockerproxy.Address(name))

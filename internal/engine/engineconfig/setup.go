@@ -58,7 +58,7 @@ type Mirror struct {
 // built-in upstream, that name is not required. It has no settings of its own in the node or the proxy.
 func (m Mirror) all() []string {
 	names := slices.Concat(m.Upstreams, slices.DeleteFunc(slices.Clone(m.Builtin), m.requires))
-	if slices.Contains(names, oci.DockerHub) && !m.skipsHubHost {
+	if slices.Contains(names, oci.DockerHub) && !m.skipsHubHost && !slices.Contains(names, oci.DockerHubHost) {
 		names = append(names, oci.DockerHubHost)
 	}
 	return names
