@@ -62,22 +62,22 @@ func (n *Node) attachHosted() error {
 }
 
 // newPushHandler returns the handler for pushes. An agent forwards pushes to a server. A server handles pushes itself,
-// whether they come directly from a client or through an agent.
+// but forwards requests that continue another server's upload.
 func (n *Node) newPushHandler() *pushapi.Handler {
+	servers := relay.NewClient(relay.Parts{
+		Zone:    n.cfg.Zone,
+		Members: n.directory.Others,
+		Conn:    n.conn,
+		Network: n.network,
+	})
 	if !n.server {
-		servers := relay.NewClient(relay.Parts{
-			Zone:    n.cfg.Zone,
-			Members: n.directory.Others,
-			Conn:    n.conn,
-			Network: n.network,
-		})
-		return pushapi.New(n.cfg.Registry, n.hosted, n.policy, servers)
+		return pushapi.New(n.cfg.Registry, n.hosted, n.policy, servers, "")
 	}
 
 	relay.Register(n.peerServer, n.registry.count(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		n.registry.handler.ServeRelayed(w, r) // n.registry.handler is set later, so read it on each request
 	})))
-	return pushapi.New(n.cfg.Registry, n.hosted, n.policy, nil)
+	return pushapi.New(n.cfg.Registry, n.hosted, n.policy, servers, n.id)
 }
 
 // allowsAnonymousWrites reports whether clients may modify hosted images while the farm has no users. This is always

@@ -83,7 +83,7 @@ func (h *Handler) withCaller(r *http.Request) (*http.Request, error) {
 	// Check the remote address too, because a host can forward outside traffic to its own loopback.
 	c.Local = overLoopback(r) && c.Address.Unmap().IsLoopback() && !h.isFromContainer(r)
 	if isRelayed(r) {
-		c.Local = true // the relaying agent has already checked this (see ServeRelayed)
+		c.Local = true // the relaying node has already checked this (see ServeRelayed)
 	}
 
 	return r.WithContext(mirror.WithRequest(r.Context(), c)), nil

@@ -36,14 +36,14 @@ type Grants interface {
 	Covers(secret string, repo oci.Repository) bool
 }
 
-// relayedKey is the context key that marks a request as relayed by an agent.
+// relayedKey is the context key that marks a request as relayed by another node.
 type relayedKey struct{}
 
-// ServeRelayed handles a request that an agent has relayed to this server. It rejects requests that are not part of a
-// push.
+// ServeRelayed handles a request that another node has relayed to this server. It rejects requests that are not part of
+// a push.
 //
-// The agent may be compromised, so the server checks the client's credentials as usual. However, if the farm has no
-// users, there are no credentials to check, and the server trusts the agent to verify that the client connected over
+// That node may be compromised, so the server checks the client's credentials as usual. However, if the farm has no
+// users, there are no credentials to check, and the server trusts the node to verify that the client connected over
 // loopback.
 func (h *Handler) ServeRelayed(w http.ResponseWriter, r *http.Request) {
 	h.ServeHTTP(w, r.WithContext(context.WithValue(r.Context(), relayedKey{}, true)))

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"maps"
+	"net/http"
 	"net/http/httptest"
 	"slices"
 	"sync"
@@ -16,6 +17,7 @@ import (
 	"github.com/pullonce/pullonce/internal/catalog"
 	"github.com/pullonce/pullonce/internal/hosted"
 	"github.com/pullonce/pullonce/internal/hosted/pushapi"
+	"github.com/pullonce/pullonce/internal/hosted/relay"
 	"github.com/pullonce/pullonce/internal/mirror"
 	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/registryapi"
@@ -59,15 +61,22 @@ func NewHosted(t testing.TB, change func(*blobstore.Config)) *Hosted {
 // A HostedSetup configures a handler with hosted repositories.
 type HostedSetup struct {
 	registryapi.Config
-	Access pushapi.Access
-	Relay  pushapi.Relay // nil on a server
+	Access   pushapi.Access
+	Relay    pushapi.Relay
+	ServerID string // "" on an agent
 }
 
 // HostedConfig returns a HostedSetup for a server that allows every request.
 func HostedConfig() HostedSetup {
 	cfg := Config()
 	cfg.Names.HostedPrefix = HostedPrefix
-	return HostedSetup{Config: cfg, Access: openAccess{}}
+	return HostedSetup{Config: cfg, Access: openAccess{}, Relay: noOtherServers{}, ServerID: "s1"}
+}
+
+type noOtherServers struct{}
+
+func (noOtherServers) Pass(*http.Request, string) (*relay.Response, error) {
+	return nil, relay.ErrServerGone
 }
 
 type openAccess struct{}
@@ -90,7 +99,7 @@ func ServeHosted(t testing.TB, cfg HostedSetup, f *Hosted) *httptest.Server {
 // NewHostedHandler returns a handler that serves pulls and pushes using f as its backend.
 func NewHostedHandler(t testing.TB, cfg HostedSetup, f *Hosted) *registryapi.Handler {
 	t.Helper()
-	cfg.Hosting = pushapi.New(cfg.Config, HostedLists{f}, cfg.Access, cfg.Relay)
+	cfg.Hosting = pushapi.New(cfg.Config, HostedLists{f}, cfg.Access, cfg.Relay, cfg.ServerID)
 	return NewHandler(t, cfg.Config, f, nil)
 }
 

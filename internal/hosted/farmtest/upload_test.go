@@ -4,6 +4,8 @@ import (
 	"bytes"
 	"fmt"
 	"net/http"
+	"path"
+	"strings"
 	"testing"
 
 	"github.com/pullonce/pullonce/internal/oci"
@@ -36,6 +38,56 @@ func TestUploadSurvivesNodeRestart(t *testing.T) {
 			bytes.NewReader(data[part:]),
 			"Content-Range", fmt.Sprintf("%d-%d", part, len(data)-1))
 		testfarm.PullAt(t, h.Name, d, f.Nodes...)
+	})
+}
+
+// Behind rotating DNS or a load balancer, each request of an upload can reach a different server.
+func TestUploadContinuesOnOtherServers(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.Start(t, testfarm.Options{Servers: 3, Agents: 1})
+		owner, second, third := f.Servers()[0], f.Servers()[1], f.Servers()[2]
+		h := testfarm.HostedAt(t, owner, "rotated/app")
+		data := testfarm.RandomBytes(5200, 4000)
+		d := testfarm.Sum256(data)
+
+		location := h.Start()
+		for i, n := range []*testfarm.Node{second, owner, f.Agents()[0]} {
+			chunk := bytes.NewReader(data[1000*i:][:1000])
+			location = h.At(n).Want(http.StatusAccepted, http.MethodPatch, location, chunk).Header.Get("Location")
+		}
+		for _, n := range f.Nodes {
+			r := h.At(n).Want(http.StatusNoContent, http.MethodGet, location, nil)
+			if r.Header.Get("Range") != "0-2999" || r.Header.Get("Location") != location {
+				t.Errorf("GET upload on %s: headers = %v; want Range 0-2999 and Location %s",
+					n.ID(), r.Header, location)
+			}
+		}
+		h.At(third).Want(http.StatusCreated, http.MethodPut, testfarm.WithDigest(location, d),
+			bytes.NewReader(data[3000:]))
+		testfarm.PullAt(t, h.Name, d, f.Nodes...)
+
+		cancelled := h.Start()
+		h.At(second).Want(http.StatusNoContent, http.MethodDelete, cancelled, nil)
+		h.Want(http.StatusNotFound, http.MethodGet, cancelled, nil)
+
+		// Each malformed ID would lead to the open upload if a node removed one server ID and relayed the rest.
+		open := h.Start()
+		dir, id := path.Split(open)
+		upload := strings.TrimPrefix(id, owner.ID()+"_")
+		for _, bad := range []string{
+			"_" + upload, owner.ID() + "_", "unknown_" + upload, owner.ID() + "_" + id, second.ID() + "_" + id,
+		} {
+			for _, n := range f.Nodes {
+				wantRejected(h.At(n), http.StatusNotFound, "BLOB_UPLOAD_UNKNOWN", http.MethodPatch, dir+bad, nil)
+				wantRejected(h.At(n), http.StatusNotFound, "BLOB_UPLOAD_UNKNOWN", http.MethodGet, dir+bad, nil)
+			}
+		}
+		h.Want(http.StatusNoContent, http.MethodGet, dir+upload, nil) // as issued by the previous release
+
+		owner.Stop()
+		f.Eventually("the stopped server's upload to return 404", func() bool {
+			return h.At(second).Do(http.MethodPatch, open, nil).Status == http.StatusNotFound
+		})
 	})
 }
 

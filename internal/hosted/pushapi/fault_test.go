@@ -425,7 +425,7 @@ func TestUploadCommitTimeout(t *testing.T) {
 			f := registrytest.NewHosted(t, nil)
 			cfg := registrytest.HostedConfig()
 			cfg.Hosting = pushapi.New(cfg.Config, slowCommit{registrytest.HostedLists{Hosted: f}, delay}, cfg.Access,
-				nil)
+				nil, "s1")
 			handler := registrytest.NewHandler(t, cfg.Config, f, nil)
 
 			p := registrytest.NewPipes()

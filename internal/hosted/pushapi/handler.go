@@ -2,7 +2,8 @@
 // Manifest and blob pulls are served by the mirror.
 //
 // Handler implements registryapi.Hosting and checks permissions with Access. On a server, it stores content in a
-// Registry. On an agent, it forwards pushes through a Relay. Start with Handler.Push and Handler.Read.
+// Registry. On an agent, it forwards pushes through a Relay. An upload stays on the server that started it, so servers
+// also use the Relay, for requests that continue another server's upload. Start with Handler.Push and Handler.Read.
 //
 // Only hosted repositories accept pushes, so a push cannot replace an upstream image. Slow clients are disconnected and
 // can resume their uploads. Temporary errors include a Retry-After header, because a push cannot fall back to another
@@ -40,17 +41,19 @@ type Handler struct {
 	Access
 	cfg         registryapi.Config
 	registry    Registry
-	servers     Relay // nil on a server
+	servers     Relay
+	serverID    string // "" on an agent
 	uploadLocks uploadLocks
 }
 
-// New returns a Handler that uses the timeouts in cfg. The Relay is for agents, and must be nil on a server.
-func New(cfg registryapi.Config, registry Registry, access Access, servers Relay) *Handler {
-	return &Handler{Access: access, cfg: cfg, registry: registry, servers: servers}
+// New returns a Handler that uses the timeouts in cfg. serverID is the node's ID on a server, and "" on an agent.
+func New(cfg registryapi.Config, registry Registry, access Access, servers Relay, serverID string) *Handler {
+	return &Handler{Access: access, cfg: cfg, registry: registry, servers: servers, serverID: serverID}
 }
 
 // Read implements registryapi.Hosting.
 func (h *Handler) Read(w http.ResponseWriter, r *http.Request, q wire.Request) (handled bool, err error) {
+	q, isLocal := h.route(q)
 	switch {
 	case q.Kind == wire.KindRepositoryList:
 		return true, h.repositoryList(w, r, q)
@@ -58,7 +61,7 @@ func (h *Handler) Read(w http.ResponseWriter, r *http.Request, q wire.Request) (
 		return true, wire.NotFound(q.Kind)
 	case !h.isHosted(q):
 		return false, nil
-	case h.servers != nil && q.IsPartOfPush(r.Method):
+	case !isLocal && q.IsPartOfPush(r.Method):
 		return h.relayRead(w, r, q)
 	case q.Kind == wire.KindUpload:
 		return true, h.uploadStatus(w, r, q)

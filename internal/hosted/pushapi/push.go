@@ -69,7 +69,9 @@ func (h *Handler) dispatchPush(w http.ResponseWriter, r *http.Request, parsed wi
 		return err
 	}
 
-	if h.servers != nil {
+	// Relay only after authorization, because the receiving server treats the client as local.
+	q, isLocal := h.route(q)
+	if !isLocal {
 		handle = h.relay
 	}
 	return handle(w, r, push{Request: q, pushQuery: p, names: parsed.Names, body: b})

@@ -17,9 +17,26 @@ type Relay interface {
 	Pass(r *http.Request, server string) (*relay.Response, error)
 }
 
-// serverSeparator joins a server ID and an upload ID. An agent returns the combined ID to the client, so that later
-// requests can be routed to the same server.
+// serverSeparator joins a server ID and an upload ID. An upload's Location contains the combined ID, so that any node
+// can route later requests to the server that stores the upload.
 const serverSeparator = "_"
+
+// splitUploadID splits a combined ID. It rejects a second separator, which would make the receiving server relay the
+// request again, and would let a single request start thousands of nested relays.
+func splitUploadID(id string) (server, upload string, ok bool) {
+	server, upload, _ = strings.Cut(id, serverSeparator)
+	return server, upload, server != "" && upload != "" && !strings.Contains(upload, serverSeparator)
+}
+
+// route reports whether this node handles a push request itself. If so, the returned request has no server ID in its
+// upload ID. A server handles everything except other servers' uploads, including relayed requests, whose upload IDs
+// have no server ID.
+func (h *Handler) route(q wire.Request) (_ wire.Request, isLocal bool) {
+	if server, upload, ok := splitUploadID(q.UploadID); ok && server == h.serverID {
+		q.UploadID = upload
+	}
+	return q, h.serverID != "" && !strings.Contains(q.UploadID, serverSeparator)
+}
 
 // relayRead forwards a blob HEAD or upload status request to a server and relays the response. If forwarding a blob
 // HEAD fails, the mirror handles the request instead.
@@ -42,8 +59,8 @@ func (h *Handler) relayRead(w http.ResponseWriter, r *http.Request, q wire.Reque
 
 // relay forwards a push request to a server and relays the response. All requests for an upload go to the same server.
 func (h *Handler) relay(w http.ResponseWriter, r *http.Request, p push) error {
-	server, upload, _ := strings.Cut(p.UploadID, serverSeparator)
-	if p.UploadID != "" && upload == "" {
+	server, upload, ok := splitUploadID(p.UploadID)
+	if p.UploadID != "" && !ok {
 		return wire.NotFound(wire.KindUpload)
 	}
 
@@ -86,7 +103,7 @@ func (h *Handler) relay(w http.ResponseWriter, r *http.Request, p push) error {
 }
 
 // relayedURL returns the URL to send to the server, using the server's own upload ID. It fully qualifies repository
-// names, because a client may include the agent's address in a name, and the server would not recognize that address.
+// names, because a client may include this node's address in a name, and the server would not recognize that address.
 func (h *Handler) relayedURL(r *http.Request, p push, upload string) *url.URL {
 	query := r.URL.Query()
 	query.Del("ns")

@@ -34,6 +34,7 @@ func agentConfig(t *testing.T) registrytest.HostedSetup {
 	t.Helper()
 	cfg := registrytest.WithPermissions(t, "")
 	cfg.Relay = directRelay{registrytest.NewHostedHandler(t, cfg, registrytest.NewHosted(t, nil))}
+	cfg.ServerID = ""
 	return cfg
 }
 
@@ -74,14 +75,23 @@ func TestRelayPreservesRepositoryName(t *testing.T) {
 	}
 }
 
-// A farm without users accepts pushes only from local clients. The agent must enforce this rule, because the server
-// does not see the client's address.
+// A farm without users accepts pushes only from local clients. The relaying node must enforce this rule, because the
+// receiving server does not see the client's address.
 func TestRelayDeniesAnonymousRemotePush(t *testing.T) {
-	r := httptest.NewRequest(http.MethodPost, "http://localhost/v2/"+registrytest.HostedPrefix+"/app/blobs/uploads/",
-		nil)
-	w := httptest.NewRecorder()
-	registrytest.NewHostedHandler(t, agentConfig(t), registrytest.NewHosted(t, nil)).ServeHTTP(w, r)
-	if w.Code != http.StatusForbidden {
-		t.Errorf("POST from %s = %d; want 403", r.RemoteAddr, w.Code)
+	const uploads = "http://localhost/v2/" + registrytest.HostedPrefix + "/app/blobs/uploads/"
+	for _, c := range []struct{ serverID, method, upload string }{
+		{"", http.MethodPost, ""},
+		{"s2", http.MethodPatch, "s1_upload"},
+		{"s2", http.MethodGet, "s1_upload"},
+	} {
+		cfg := agentConfig(t)
+		cfg.ServerID = c.serverID
+		r := httptest.NewRequest(c.method, uploads+c.upload, nil)
+		w := httptest.NewRecorder()
+
+		registrytest.NewHostedHandler(t, cfg, registrytest.NewHosted(t, nil)).ServeHTTP(w, r)
+		if w.Code != http.StatusForbidden {
+			t.Errorf("case %+v: request from %s = %d; want 403", c, r.RemoteAddr, w.Code)
+		}
 	}
 }

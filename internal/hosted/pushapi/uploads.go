@@ -202,7 +202,7 @@ func (h *Handler) appendBody(w http.ResponseWriter, r *http.Request, p push, u h
 		case !ok:
 			return wire.BadRequest(wire.CodeUploadInvalid, "invalid Content-Range", "")
 		case first != u.Offset():
-			uploadHeader(w.Header(), p.Request, p.UploadID, u.Offset())
+			h.uploadHeader(w.Header(), p.Request, p.UploadID, u.Offset())
 			return wire.NewError(http.StatusRequestedRangeNotSatisfiable, wire.CodeUploadInvalid,
 				"the chunk does not start at the current upload offset")
 		case r.ContentLength >= 0 && r.ContentLength != n:
@@ -274,13 +274,14 @@ func (h *Handler) cancelUpload(w http.ResponseWriter, r *http.Request, p push) e
 
 // respondUploadState sends a response with the upload's location and offset. It always returns nil.
 func (h *Handler) respondUploadState(w http.ResponseWriter, q wire.Request, status int, id string, offset int64) error {
-	uploadHeader(w.Header(), q, id, offset)
+	h.uploadHeader(w.Header(), q, id, offset)
 	return h.respond(w, status, "")
 }
 
-// uploadHeader sets the headers that a client needs to resume an upload at offset.
-func uploadHeader(header http.Header, q wire.Request, id string, offset int64) {
-	header.Set("Location", q.Location(wire.UploadsSuffix+"/"+id))
+// uploadHeader sets the headers that a client needs to resume an upload at offset. Docker-Upload-UUID omits the server
+// ID, because a node that relays the response adds it.
+func (h *Handler) uploadHeader(header http.Header, q wire.Request, id string, offset int64) {
+	header.Set("Location", q.Location(wire.UploadsSuffix+"/"+h.serverID+serverSeparator+id))
 	header.Set("Range", rangeSoFar(offset))
 	header.Set("Docker-Upload-UUID", id)
 }

@@ -1,9 +1,9 @@
-// Package relay forwards push requests from agents to servers.
+// Package relay forwards push requests from agents to servers, and between servers.
 //
 // Each gRPC stream carries one HTTP request, including the client's credentials, and its response. The server
 // authenticates the request as if the client had sent it directly. Package pushapi decides which requests to relay.
 //
-// Start with Client.Pass for the agent side and Register for the server side. A Client is safe for concurrent use.
+// Start with Client.Pass for the sender and Register for the receiver. A Client is safe for concurrent use.
 package relay
 
 import (
