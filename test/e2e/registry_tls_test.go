@@ -6,9 +6,11 @@ import (
 	"context"
 	"fmt"
 	"maps"
+	"net/netip"
 	"os"
 	"path/filepath"
 	"strings"
+	"sync/atomic"
 	"testing"
 
 	"golang.org/x/crypto/bcrypt"
@@ -22,8 +24,8 @@ import (
 // user on that host can also push images and, with the deploy permission, run p2pctl remotely.
 func TestRegistryServesRemoteClientsOverTLS(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t, "podman")
-	hosts := w.hosts(t, "n", 2)
+	w := newWorld(t, "podman", "dockerd", "docker")
+	hosts := w.hosts(t, "n", 3)
 	client := w.hosts(t, "c", 1)[0]
 	nodes := make([]*netfarm.Node, len(hosts))
 	onAll(t, hosts, func(i int, h *netfarm.Host) (err error) {
@@ -116,6 +118,8 @@ func TestRegistryServesRemoteClientsOverTLS(t *testing.T) {
 		t.Error(err)
 	}
 
+	t.Run("Docker pushes through rotating DNS", func(t *testing.T) { w.pushThroughRotatingDNS(t, hosts, ca) })
+
 	_, err = admin.SetPermissions(w.ctx, []byte("rules: [{match: farm.internal/team/*, who: alice, allow: deploy}]"))
 	if err != nil {
 		t.Fatal(err)
@@ -147,4 +151,46 @@ func TestRegistryServesRemoteClientsOverTLS(t *testing.T) {
 	wantError("pin without deploy permission", "no permission to deploy docker.io/library/app", err)
 	_, err = p2pctl(passwordEnv, "status")
 	wantError("remote p2pctl status", "must be run as root on a server", err)
+}
+
+// pushThroughRotatingDNS pushes an image as alice while each DNS query for farm.internal returns the next server.
+// Docker opens a new connection for each request, so the requests of one upload reach different servers.
+func (w *world) pushThroughRotatingDNS(t *testing.T, servers []*netfarm.Host, ca string) {
+	client := w.hosts(t, "d", 1)[0]
+	var queries atomic.Int64
+	stop, err := client.ServeDNS(w.ctx, func(_ context.Context, _ netip.Addr, name string) ([]netip.Addr, bool) {
+		if name != "farm.internal" {
+			return nil, true
+		}
+		return []netip.Addr{servers[int(queries.Add(1))%len(servers)].Addr()}, true
+	})
+	must(t, err)
+	defer stop()
+	must(t, client.UseDNS(client))
+
+	certs := filepath.Join(client.Dir(), "docker/certs.d/farm.internal:5000")
+	must(t, os.MkdirAll(certs, 0o755))
+	must(t, os.WriteFile(filepath.Join(certs, "ca.crt"), []byte(ca), 0o644))
+	docker, err := client.StartDockerdWithBridge(w.ctx)
+	must(t, err)
+
+	const name = "farm.internal:5000/team/rotated:1"
+	image := w.image(t, w.hub, "library/rotated", "1",
+		images.Spec{Docker: true, Compression: images.Gzip, Layers: images.RandomLayers(72, 2*mib, mib, 4096)})
+	for _, command := range []string{
+		"pull rotated:1",
+		"tag rotated:1 " + name,
+		"login --username alice --password secret farm.internal:5000",
+		"push " + name,
+		"rmi rotated:1 " + name,
+		"pull " + name,
+	} {
+		_, err := docker.CLI(w.ctx, append([]string{"--config", client.Dir()}, strings.Fields(command)...)...)
+		must(t, err)
+	}
+
+	must(t, wantImageID(image.Config.Digest.Hex())(docker.ImageID(w.ctx, name)))
+	if got := queries.Load(); got < 12 {
+		t.Errorf("Docker sent %d DNS queries; want at least 12, one for each request of its 4 uploads", got)
+	}
 }

@@ -18,15 +18,16 @@ import (
 // A Host is a simulated machine with its own network namespace and directory. Farm.AddHost creates it, and Farm.Close
 // removes it.
 type Host struct {
-	farm      *Farm
-	name      string
-	addr      netip.Addr
-	namespace string
-	port      string // bridge side of the host's veth pair
-	dir       string
-	file      *os.File // namespace handle
-	programs  string   // see UsePrograms
-	admin     func() (*adminclient.Client, error)
+	farm       *Farm
+	name       string
+	addr       netip.Addr
+	namespace  string
+	port       string // bridge side of the host's veth pair
+	dir        string
+	file       *os.File // namespace handle
+	programs   string   // see UsePrograms
+	resolvConf string   // file to mount at /etc/resolv.conf, or ""
+	admin      func() (*adminclient.Client, error)
 
 	mu        sync.Mutex
 	closed    bool

@@ -140,6 +140,9 @@ func (h *Host) enterArgs(spec Spec) []string {
 		args = append(args, "own-pids")
 	}
 	args = append(args, h.hostsFile(), "/etc/hosts")
+	if h.resolvConf != "" {
+		args = append(args, h.resolvConf, "/etc/resolv.conf")
+	}
 	for to, from := range spec.Binds {
 		args = append(args, from, to)
 	}
