@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"maps"
+	"os"
 	"path/filepath"
 	"regexp"
 	"slices"
@@ -140,8 +141,8 @@ func checkDefaultConfigPath(ctx context.Context, e Engine) error {
 		"then manually set config_path to the destination directory", certificates[0], filepath.Join(e.Dir, "certs.d"))
 }
 
-// undoContainerd returns the changes that remove the node from all hosts.toml files. If setup added config_path and no
-// remaining file depends on it, the changes also remove that setting.
+// undoContainerd returns the changes that remove the node from the hosts.toml files that Docker does not need. If setup
+// added config_path and no remaining file depends on it, the changes also remove that setting.
 func undoContainerd(e Engine, r record) ([]Change, error) {
 	path := filepath.Join(e.Dir, "config.toml")
 	ownDir := filepath.Join(e.Dir, "certs.d")
@@ -152,7 +153,8 @@ func undoContainerd(e Engine, r record) ([]Change, error) {
 		return nil, err
 	}
 
-	changes, err := r.undoHosts(hostsTree{configPath: cmp.Or(c.hostsDir(), ownDir)}.files())
+	tree := hostsTree{configPath: cmp.Or(c.hostsDir(), ownDir)}
+	changes, err := r.undoHosts(r.withoutDockerFiles(e, tree.files()))
 	original, wasChanged := r.Originals[path]
 	if err != nil || !wasChanged || c.hostsDir() != ownDir {
 		return changes, err
@@ -172,6 +174,21 @@ func undoContainerd(e Engine, r record) ([]Change, error) {
 		return withOriginalValue(text, original.Text, c.hostsDirKey())
 	}, path)
 	return append(changes, config...), err
+}
+
+// withoutDockerFiles omits the hosts.toml files in Docker's directory while daemon.json may list the node. config_path
+// can include that directory, and Docker would not verify Docker Hub's certificate without its file (see hubFile).
+func (r record) withoutDockerFiles(containerd Engine, paths []string) []string {
+	dockerDir := filepath.Join(filepath.Dir(containerd.Dir), "docker")
+	if changes, err := r.undoDaemonFile(dockerDir); err == nil && len(changes) == 0 {
+		return paths
+	}
+
+	return slices.DeleteFunc(paths, func(path string) bool {
+		own, _ := os.Stat(path)
+		dockers, _ := os.Stat(filepath.Join(dockerDir, "certs.d", filepath.Base(filepath.Dir(path)), hostsFile))
+		return os.SameFile(own, dockers) // false if either file is missing
+	})
 }
 
 // withConfigPath sets config_path to dir in the given config.toml text, unless it is already set. It returns the new

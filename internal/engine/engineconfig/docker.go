@@ -81,7 +81,18 @@ func (e Engine) otherMirrors(urls []string, m Mirror) []string {
 
 // undoDocker returns the changes that remove the node from daemon.json and from all hosts.toml files.
 func undoDocker(e Engine, r record) ([]Change, error) {
-	changes, err := r.removeMirrors(func(text string) (string, error) {
+	changes, err := r.undoDaemonFile(e.Dir)
+	if err != nil {
+		return nil, err
+	}
+
+	files, err := r.undoHosts(hostsTree{configPath: dockerHostsDir(e)}.files())
+	return append(changes, files...), err
+}
+
+// undoDaemonFile returns the change that removes the node from the daemon.json in dir, if that file lists the node.
+func (r record) undoDaemonFile(dir string) ([]Change, error) {
+	return r.removeMirrors(func(text string) (string, error) {
 		mirrors, err := dockerMirrors(text)
 		if err != nil || !slices.ContainsFunc(mirrors, r.isNode) {
 			return text, err
@@ -91,13 +102,7 @@ func undoDocker(e Engine, r record) ([]Change, error) {
 			return withDockerMirrors(text, others)
 		}
 		return withoutJSONKey(text, "registry-mirrors")
-	}, filepath.Join(e.Dir, daemonFile))
-	if err != nil {
-		return nil, err
-	}
-
-	files, err := r.undoHosts(hostsTree{configPath: dockerHostsDir(e)}.files())
-	return append(changes, files...), err
+	}, filepath.Join(dir, daemonFile))
 }
 
 // dockerListsNode reports whether dockerd is running with a mirror that setup has added.

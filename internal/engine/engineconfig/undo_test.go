@@ -86,6 +86,42 @@ func TestUndoKeepsConfigPathIfInUse(t *testing.T) {
 	checkFile(t, path, withPath.Text)
 }
 
+// Docker needs its hosts.toml to verify Docker Hub's certificate, even if containerd reads the same directory.
+func TestUndoContainerdKeepsDockerHostsFiles(t *testing.T) {
+	for name, configPath := range map[string]string{
+		"list":    "ETC/containerd/certs.d:ETC/docker/certs.d",
+		"shared":  "ETC/docker/certs.d/",
+		"symlink": "ETC/link",
+	} {
+		t.Run(name, func(t *testing.T) {
+			etc := t.TempDir()
+			docker, _ := engineWith(t, "docker", "unused", "")
+			docker.Dir = filepath.Join(etc, "docker")
+			containerd, _ := engineWith(t, "containerd", "unused", "")
+			containerd.Dir = filepath.Join(etc, "containerd")
+			must(t, os.Symlink("docker/certs.d", filepath.Join(etc, "link")))
+			editFile(t, filepath.Join(containerd.Dir, "config.toml"), "",
+				fmt.Sprintf("[plugins.cri.registry]\nconfig_path = %q\n", strings.ReplaceAll(configPath, "ETC", etc)))
+
+			apply(t, docker, mirror)
+			apply(t, containerd, mirror)
+			hubFile := filepath.Join(docker.Dir, hubPath)
+			before, _ := read(hubFile)
+
+			undo(t, containerd)
+			checkFile(t, hubFile, before.Text)
+			checkFile(t, filepath.Join(containerd.Dir, hubPath), "")
+
+			undo(t, docker)
+			apply(t, containerd, mirror)
+			undo(t, containerd)
+			if mayContain(os.DirFS(etc), ".", ":5000") {
+				t.Error("a file still lists the node after both engines were undone")
+			}
+		})
+	}
+}
+
 func TestSetupRecognizesLoopbackAliases(t *testing.T) {
 	m := Mirror{Address: mirror.Address, Upstreams: []string{"docker.io"}}
 	for address, want := range map[string]error{
