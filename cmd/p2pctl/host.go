@@ -249,6 +249,9 @@ func (a *app) mirrorSetup(
 ) (setupPlan, error) {
 	if undo {
 		changes, err := e.PlanUndo()
+		if err == nil {
+			changes, err = e.WithDockerReload(ctx, changes)
+		}
 		if err != nil {
 			return setupPlan{}, err
 		}

@@ -2,6 +2,7 @@ package main
 
 import (
 	"cmp"
+	"errors"
 	"fmt"
 	"os"
 	"path/filepath"
@@ -12,7 +13,8 @@ import (
 )
 
 // mockDocker returns a Docker engine whose executables are shell scripts. The info argument adds JSON fields to the
-// output of docker info. The file "calls" in the engine's directory records each reload and restart.
+// output of docker info. In the engine's directory, the file "calls" records each reload and restart, "queried" shows
+// that the client ran, and "state" can override the state of docker.service.
 func mockDocker(t *testing.T, version, info string) engineconfig.Engine {
 	t.Helper()
 	e := engineconfig.Engines()[0]
@@ -20,11 +22,15 @@ func mockDocker(t *testing.T, version, info string) engineconfig.Engine {
 	e.Socket = filepath.Join(e.Dir, "docker.sock")
 
 	for name, script := range map[string]string{
-		"docker": fmt.Sprintf(`echo '{%s "ServerVersion": %q, "RegistryConfig": {"Mirrors": ['$(cat active)']}}'`,
-			info, version),
+		"docker": fmt.Sprintf(`touch queried
+			echo '{%s "ServerVersion": %q, "RegistryConfig": {"Mirrors": ['$(cat active)']}}'`, info, version),
 		"docker.sock": "",
 		"dockerd":     "! grep unknown-key daemon.json >&2",
-		"systemctl": `case $1 in reload | restart)
+		"systemctl": `state=$(grep -s . state || echo active)
+		case $1 in
+		show) printf 'LoadState=loaded\nActiveState=%s\nResult=success\n' $state ;;
+		is-active) exec test $state = active ;;
+		reload | restart)
 			echo $1 >>calls
 			grep -q ignored daemon.json || grep -o '"http[^"]*"' daemon.json >active
 		esac; true`,
@@ -99,6 +105,79 @@ func TestSetupRestartsDockerIfReloadIsBroken(t *testing.T) {
 			}
 			if strings.Contains(out.String(), "systemctl reload") {
 				t.Errorf("setup output = %s; want no advice to run systemctl reload", &out)
+			}
+		})
+	}
+}
+
+// Undo must clear the mirror of a running Docker before it removes hosts.toml, and must not start a stopped Docker.
+func TestSetupUndoFollowsDockerState(t *testing.T) {
+	const (
+		url      = `"http://127.0.0.1:5000"`
+		mirrored = `{"registry-mirrors": [` + url + `]}`
+		hubFile  = "certs.d/docker.io/hosts.toml"
+	)
+	for name, c := range map[string]struct {
+		version, state, config, active, pid string
+		wantCalls, wantErr                  string
+		wantNoQuery                         bool
+	}{
+		"inactive":          {state: "inactive", config: mirrored, wantNoQuery: true},
+		"failed":            {state: "failed", config: mirrored, wantNoQuery: true},
+		"inactive, deleted": {state: "inactive", config: "{}", wantNoQuery: true},
+		"starting":          {state: "activating", config: mirrored, active: url, wantCalls: "reload"},
+		"starting with bug": {version: "29.1.3", state: "activating", config: mirrored, wantCalls: "restart"},
+		"started manually": {
+			state: "inactive", config: mirrored, active: url, pid: fmt.Sprint(os.Getpid()), wantCalls: "reload",
+		},
+		"deleted":            {config: "{}", active: url, wantCalls: "reload"},
+		"deleted with bug":   {version: "29.1.3", config: "{}", active: url, wantCalls: "restart"},
+		"deleted and loaded": {config: "{}"},
+		"deleted, reload fails": {
+			config: `{"ignored": 1}`, active: url, wantCalls: "reload", wantErr: "the mirror was not removed",
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			e := mockDocker(t, cmp.Or(c.version, "28.5.2"), "")
+			for file, text := range map[string]string{
+				"daemon.json":        c.config,
+				"active":             c.active,
+				"state":              c.state,
+				"docker.pid":         c.pid,
+				"pullonce-undo.json": `{"mirrors": ["127.0.0.1:5000"]}`,
+				hubFile:              "[host." + url + "]\n",
+			} {
+				path := filepath.Join(e.Dir, file)
+				err := errors.Join(os.MkdirAll(filepath.Dir(path), 0o755), os.WriteFile(path, []byte(text), 0o644))
+				if err != nil {
+					t.Fatal(err)
+				}
+			}
+			content := func(file string) string {
+				text, _ := os.ReadFile(filepath.Join(e.Dir, file))
+				return strings.TrimSpace(string(text))
+			}
+
+			a := &app{stdout: t.Output(), stderr: t.Output()}
+			plan, err := a.mirrorSetup(t.Context(), e, engineconfig.Mirror{}, true, false)
+			if err == nil {
+				err = a.setUp(t.Context(), e.Name, plan, false)
+			}
+
+			if (err == nil) != (c.wantErr == "") || !strings.Contains(fmt.Sprint(err), c.wantErr) {
+				t.Errorf("undo error = %v; want %q", err, c.wantErr)
+			}
+			if got := content("calls"); got != c.wantCalls {
+				t.Errorf("systemctl calls = %q; want %q", got, c.wantCalls)
+			}
+			if _, err := os.Stat(filepath.Join(e.Dir, "queried")); err == nil && c.wantNoQuery {
+				t.Error("undo queried a stopped Docker; want no query")
+			}
+			if active, hosts := content("active"), content(hubFile); (active == "") != (hosts == "") {
+				t.Errorf("active mirrors = %q, hosts.toml = %q; want the node in both or neither", active, hosts)
+			}
+			if got := content("daemon.json"); c.config != mirrored && got != c.config {
+				t.Errorf("daemon.json = %q; want it unchanged: %q", got, c.config)
 			}
 		})
 	}

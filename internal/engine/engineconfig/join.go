@@ -185,8 +185,11 @@ func writeToken(path, token string) error {
 }
 
 // ServiceState returns the state of p2pd.service, such as "failed (exit-code)", or "" if there is no such service.
-func ServiceState(ctx context.Context) string {
-	out, _ := output(ctx, "systemctl", "show", "--property=LoadState,ActiveState,Result", "p2pd.service")
+func ServiceState(ctx context.Context) string { return unitState(ctx, "p2pd.service") }
+
+// unitState is like ServiceState, but for any systemd unit.
+func unitState(ctx context.Context, name string) string {
+	out, _ := output(ctx, "systemctl", "show", "--property=LoadState,ActiveState,Result", name)
 	unit := environment{}
 	unit.addLines(string(out))
 
@@ -200,8 +203,11 @@ func ServiceState(ctx context.Context) string {
 }
 
 // IsServiceStopped reports whether p2pd.service is installed, but is neither running nor starting.
-func IsServiceStopped(ctx context.Context) bool {
-	state, _, _ := strings.Cut(ServiceState(ctx), " ")
+func IsServiceStopped(ctx context.Context) bool { return isStopped(ServiceState(ctx)) }
+
+// isStopped reports whether a result of unitState describes an installed unit that is neither running nor starting.
+func isStopped(state string) bool {
+	state, _, _ = strings.Cut(state, " ")
 	return state == "inactive" || state == "failed"
 }
 

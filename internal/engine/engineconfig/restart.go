@@ -6,7 +6,11 @@ import (
 	"fmt"
 	"os/exec"
 	"path/filepath"
+	"slices"
+	"strings"
 )
+
+const dockerUnit = "docker.service"
 
 // A Restart describes a Docker restart that is needed because reloading is unsafe. The zero value means that no restart
 // is needed.
@@ -46,12 +50,19 @@ func (e Engine) PlanRestart(ctx context.Context, m Mirror, changes []Change) (En
 	return e.withRestart(ctx, info)
 }
 
-// PlanUndoRestart is like PlanRestart, but returns the Engine on which to call Undo. Docker need not be running.
+// PlanUndoRestart is like PlanRestart, but returns the Engine on which to call Undo. If Docker is stopped, that Engine
+// neither queries nor reloads it, because docker.socket would start it with the old files.
 func (e Engine) PlanUndoRestart(ctx context.Context, changes []Change) (Engine, Restart, error) {
 	if !e.usesDefaultDockerReload() || !needReload(changes) {
 		return e, Restart{}, nil
 	}
-	if !isActive(ctx, "docker.service") { // querying a stopped dockerd would start it through socket activation
+
+	state := unitState(ctx, dockerUnit)
+	if isStopped(state) && !e.hasDockerProcess() {
+		e.Reload = ""
+		e.beforeUndo = nil
+	}
+	if isStopped(state) || state == "" { // systemd does not run dockerd, so it cannot restart it
 		return e, Restart{}, nil
 	}
 
@@ -59,6 +70,38 @@ func (e Engine) PlanUndoRestart(ctx context.Context, changes []Change) (Engine, 
 		return e.withRestart(ctx, info)
 	}
 	return e, Restart{}, nil
+}
+
+// hasDockerProcess reports whether the process in dockerd's PID file exists. It detects a dockerd that was started
+// manually, without connecting to its socket.
+func (e Engine) hasDockerProcess() bool {
+	file, _ := read(filepath.Join(filepath.Dir(e.Socket), "docker.pid"))
+	pid := strings.TrimSpace(file.Text)
+	return pid != "" && exists("/proc/"+pid)
+}
+
+// WithDockerReload extends the changes from PlanUndo if a running Docker still uses the node although daemon.json no
+// longer lists it. It prepends a change that leaves daemon.json as it is, which makes Undo clear Docker's mirrors
+// before it removes hosts.toml. Call it before PlanUndoRestart.
+func (e Engine) WithDockerReload(ctx context.Context, changes []Change) ([]Change, error) {
+	if e.queryDocker == nil || needReload(changes) {
+		return changes, nil
+	}
+
+	r, _, err := e.readRecord()
+	if err != nil || len(r.Mirrors) == 0 || !isActive(ctx, dockerUnit) { // a query would start a stopped Docker
+		return changes, err
+	}
+
+	info, err := e.queryDocker(ctx, e)
+	listsNode := err == nil && slices.ContainsFunc(info.RegistryConfig.Mirrors, r.isNode)
+	if !listsNode || info.hasMirrorFlag() { // neither a reload nor a restart overrides the flag
+		return changes, ctx.Err()
+	}
+
+	path := filepath.Join(e.Dir, daemonFile)
+	file, err := read(path)
+	return append([]Change{{Path: path, Before: file, After: file}}, changes...), err
 }
 
 func (e Engine) withRestart(ctx context.Context, info dockerInfo) (Engine, Restart, error) {

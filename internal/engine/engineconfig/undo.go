@@ -177,7 +177,7 @@ func (e Engine) Undo(ctx context.Context, changes []Change) error {
 		if e.beforeUndo != nil && needReload([]Change{c}) {
 			reloadErr = e.beforeUndo(ctx, e, c)
 			if reloadErr != nil && e.dockerListsNode(ctx) {
-				_, err := writeAll(reversed([]Change{c}))
+				err := reversed([]Change{c})[0].write() // beforeUndo writes the file even if c does not change it
 				return errors.Join(fmt.Errorf("the mirror was not removed, because Docker did not reload: %w; "+
 					"check Docker's log, or specify another command with --reload", reloadErr), err)
 			}
