@@ -258,7 +258,7 @@ func (a *app) mirrorSetup(
 
 		e, restart, err := e.PlanUndoRestart(ctx, changes)
 		plan := setupPlan{changes: changes, apply: e.Undo, done: e.Name + " has no mirror configured by p2pctl."}
-		return withRestart(plan, restart, yes), err
+		return withManualReload(withRestart(plan, restart, yes), e), err
 	}
 
 	m, err := a.mirror(ctx, given)
@@ -292,7 +292,7 @@ func (a *app) mirrorSetup(
 	}
 	plan.routes = func() []engineconfig.Route { return routes }
 
-	return withRestart(plan, restart, yes), err
+	return withManualReload(withRestart(plan, restart, yes), e), err
 }
 
 // reservePorts enables the service that reserves the registry's ports. Call it before configuring an engine to trust

@@ -13,3 +13,11 @@ func withRestart(plan setupPlan, restart engineconfig.Restart, yes bool) setupPl
 	plan.question = "Docker 29.0 to 29.2 cannot reload safely. Restart Docker now?"
 	return plan
 }
+
+// withManualReload adds the reload that setup leaves to the operator, if any, to the effects of plan.
+func withManualReload(plan setupPlan, e engineconfig.Engine) setupPlan {
+	if step := e.ManualReload(); step != "" {
+		plan.effects = append(plan.effects, step)
+	}
+	return plan
+}

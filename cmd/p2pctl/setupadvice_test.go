@@ -6,8 +6,11 @@ import (
 	"net/http/httptest"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"testing"
+
+	"github.com/pullonce/pullonce/internal/engine/engineconfig"
 )
 
 // writeTempFile writes a file in a new temporary directory, and returns its path.
@@ -71,6 +74,24 @@ func TestSetupInPodMirrorsDockerHubAlias(t *testing.T) {
 		if got := strings.Contains(out.String(), "/registry-1.docker.io/hosts.toml"); code != 0 || got != c.want {
 			t.Errorf("%s: setup exited with code %d and mirrors the alias: %v; want code 0 and %v\n%s",
 				name, code, got, c.want, &out)
+		}
+	}
+}
+
+// A running Podman API service keeps its old registry settings, both after setup and after undo.
+func TestSetupAdvisesPodmanServiceRestart(t *testing.T) {
+	e := engineconfig.Engines()[slices.Index(engineNames(), "podman")]
+	e.Dir = filepath.Dir(writeTempFile(t, "pullonce-undo.json", `{"mirrors": ["127.0.0.1:5000"]}`))
+	t.Setenv("PATH", e.Dir)
+	if err := os.WriteFile(filepath.Join(e.Dir, "podman"), []byte("#!/bin/sh\necho {}"), 0o755); err != nil {
+		t.Fatal(err)
+	}
+
+	for _, undo := range []bool{false, true} {
+		a := &app{stdout: t.Output(), stderr: t.Output()}
+		plan, err := a.mirrorSetup(t.Context(), e, engineconfig.Mirror{Address: "127.0.0.1:5000"}, undo, false)
+		if got := strings.Join(plan.effects, " "); err != nil || !strings.Contains(got, "try-restart podman.service") {
+			t.Errorf("effects with undo = %t: %q, %v; want advice to restart podman.service", undo, got, err)
 		}
 	}
 }

@@ -7,6 +7,7 @@ import (
 	"errors"
 	"fmt"
 	"maps"
+	"os"
 	"path/filepath"
 	"slices"
 	"strings"
@@ -201,7 +202,33 @@ func checkPodman(ctx context.Context, e Engine, m Mirror) error {
 	if err != nil {
 		return err
 	}
-	return e.CheckPodmanRegistries(out, m)
+
+	err = e.CheckPodmanRegistries(out, m)
+	if errors.Is(err, ErrInactive) {
+		return fmt.Errorf("%w%s", err, overrideAdvice(e))
+	}
+	return err
+}
+
+// overrideAdvice returns a suffix for an error message if the current user has a registries.conf, or "" otherwise. That
+// file makes Podman ignore the system's registries.conf and its drop-ins.
+func overrideAdvice(e Engine) string {
+	home, err := os.UserHomeDir()
+	path := filepath.Join(home, ".config/containers/registries.conf")
+	if err != nil || !exists(path) {
+		return ""
+	}
+	return fmt.Sprintf("; %s overrides the mirror: move its settings to %s, and delete it",
+		path, filepath.Join(e.Dir, "registries.conf"))
+}
+
+// ManualReload returns the step that the operator must take after the engine's files change, or "" if there is none.
+func (e Engine) ManualReload() string {
+	if e.Name != "podman" {
+		return ""
+	}
+	return "A running Podman API service keeps its old settings. To reload them, run sudo systemctl try-restart " +
+		"podman.service after this command. For a rootless service, run systemctl --user try-restart podman.service."
 }
 
 // CheckPodmanRegistries is like Check, but takes the "registries" field of Podman's info response instead of querying
@@ -234,7 +261,7 @@ func inspectRegistries(ctx context.Context, e Engine, m Mirror) (prober, error) 
 	}
 
 	existing, err := readRegistries(otherRegistriesFiles(e))
-	p := prober{probe: probePodman}
+	p := prober{probe: probePodman, advice: overrideAdvice(e)}
 	proxy := *httpproxy.FromEnvironment()
 	if e.Socket != "" {
 		p.probe = e.probeCRI
