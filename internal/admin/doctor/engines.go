@@ -4,6 +4,8 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"io/fs"
+	"os"
 	"slices"
 	"strings"
 
@@ -22,10 +24,7 @@ const registriesGuide = health.DocsURL + "/kubernetes.md#registries"
 // downgraded to warnings, because the host may not need the other engines.
 func checkEngines(ctx context.Context, engines []engineconfig.Engine, all engineconfig.Mirror) (results []Result) {
 	if len(engines) == 0 {
-		return []Result{{
-			noEngine, Warning, "no container engine is installed",
-			"install a container engine, then run p2pctl setup",
-		}}
+		return []Result{explainNoEngine(os.DirFS("/"))}
 	}
 
 	anyUsesMirror := false
@@ -83,6 +82,24 @@ func checkEngines(ctx context.Context, engines []engineconfig.Engine, all engine
 		}
 	}
 	return results
+}
+
+// explainNoEngine returns the result for a system without an engine. Docker and Podman create a marker file in the root
+// file system of each container, where the host's engine is not visible.
+func explainNoEngine(root fs.FS) Result {
+	for _, marker := range []string{".dockerenv", "run/.containerenv"} {
+		if _, err := fs.Stat(root, marker); err == nil {
+			return Result{
+				noEngine, Notice, "cannot see the host's container engine from a container",
+				"to check that the engine uses the mirror, pull an image on the host, then run p2pctl pulls here",
+			}
+		}
+	}
+
+	return Result{
+		noEngine, Warning, "no container engine is installed",
+		"install a container engine, then run sudo p2pctl setup ENGINE",
+	}
 }
 
 const proxyCheck, farmCheck = "proxy", "farm"

@@ -107,3 +107,16 @@ func TestDoctorSuggestsCommandToAddRegistry(t *testing.T) {
 		}
 	}
 }
+
+func TestDoctorInContainerCannotSeeEngine(t *testing.T) {
+	for file, want := range map[string]string{
+		".dockerenv":        "notice: cannot see the host's container engine from a container",
+		"run/.containerenv": "notice: cannot see the host's container engine from a container",
+		"etc/hostname":      "warning: no container engine is installed",
+	} {
+		r := explainNoEngine(fstest.MapFS{file: {}})
+		if got := fmt.Sprintf("%s: %s", r.Level, r.Text); got != want {
+			t.Errorf("result with /%s = %q; want %q", file, got, want)
+		}
+	}
+}
