@@ -46,7 +46,7 @@ export function Hosts() {
   const rank = m => [!m.node, of(m).some(w => w.degrades), stateOf(m) !== 'active', of(m).length > 0, m.server, true].indexOf(true);
   const rows = [...s.members].sort((a, b) => rank(a) - rank(b) || b.server - a.server || byName(a, b));
   const text = m => `${m.id} ${m.name} ${roleOf(m)} ${m.zone} ${m.peer_address} ${m.version} ${stateOf(m)} ${kindsOf(m)}`;
-  return html`<h1>Hosts</h1>${rows.length > 12 && html`<${Census} members=${rows} warned=${rows.filter(m => m.node && of(m).length).length} />`}
+  return html`<h1>Hosts</h1>${rows.length > 12 && html`<${Census} members=${rows} warned=${rows.filter(m => m.node && of(m).some(w => w.degrades)).length} />`}
   <${Card}><${Table} rows=${rows} text=${text} columns=${{
     Host: m => html`<${HostLink} id=${m.id} /> <small>${m.zone}</small>`, Role: roleOf,
     State: m => html`<div class="tags"><${State} member=${m} />

@@ -100,6 +100,24 @@ export function rebootRisks(member, status, catalog) {
   ].filter(Boolean);
 }
 
+// headline returns the verdict that p2pctl status prints first. The Alarms page has the details.
+export function headline({ summary, degraded, warnings }) {
+  if (!warnings.length) return summary;
+  return degraded ? 'The farm needs attention.' : 'The farm works.';
+}
+
+// problemCounts counts warnings and notices separately, as p2pctl status does.
+export function problemCounts(warnings) {
+  const notices = warnings.filter(w => !w.degrades).length;
+  return [[warnings.length - notices, 'warning'], [notices, 'notice']].filter(([n]) => n).map(([n, noun]) => count(n, noun)).join(' and ');
+}
+
+// problemText returns a warning as a sentence. The text about an unreachable host has no subject of its own.
+export const problemText = w => (w.kind === 'unreachable' && w.member ? `host ${w.name || w.member} ${w.text}` : w.text);
+
+// sharedAdvice returns the advice of a group of warnings, or undefined if it differs between hosts.
+export const sharedAdvice = ([first, ...others]) => (others.every(w => w.advice === first.advice) ? first.advice : undefined);
+
 // foldWarnings returns the warnings in groups, in their order. More than `most` warnings of one kind about hosts are one group.
 export function foldWarnings(warnings, most) {
   const keyOf = w => (w.member ? `${w.kind} ${w.degrades}` : w), groups = new Map();

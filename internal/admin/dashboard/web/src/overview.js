@@ -3,7 +3,7 @@ import { html } from 'htm/preact';
 import { useEffect, useRef } from 'preact/hooks';
 import uPlot from 'uplot';
 import { bytes, clock, count, percent, rate } from './format.js';
-import { served } from './model.js';
+import { headline, problemCounts, served } from './model.js';
 import { Bar, Card, Legend, Stat, prose } from './parts.js';
 import { rates, status } from './state.js';
 
@@ -39,9 +39,9 @@ export function Overview() {
     .sort((a, b) => a.rate_remaining - b.rate_remaining);
   const most = Math.max(total.served_bytes, total.upstream_bytes);
   return html`
-    <div><h1 class="health ${s.degraded ? 'bad' : 'good'}">${prose(s.summary)}</h1>
+    <div><h1 class="health ${s.degraded ? 'bad' : 'good'}">${prose(headline(s))}</h1>
       <p class="muted">${s.totals.answered} of ${count(s.totals.members, 'host')} responding · ${bytes(s.totals.bytes)} cached
-        ${s.warnings.length > 0 && html` · <a href="#alarms">${count(s.warnings.length, 'warning')}</a>`}</p></div>
+        ${s.warnings.length > 0 && html` · <a href="#alarms">${problemCounts(s.warnings)}</a>`}</p></div>
     <div class="stats">
       <${Stat} label="Total traffic saved" value=${bytes(total.saved_bytes)} note=${since && `since ${clock(since)}`} />
       <${Stat} label="Traffic saved today" value=${bytes(today.saved_bytes)} note="since 00:00 UTC" />

@@ -74,7 +74,7 @@ export async function pretendLargeFarm(page) {
   const members = ids.map((id, i) => ({ ...template, id, name: id, server: i < 3, ...(isGone(i) && { state: 'gone', node: null }) }));
   const warn = (has, warning) => ids.filter((_, i) => has(i)).map(id => ({ member: id, name: id, since: status.collected_at, ...warning }));
   const warnings = [
-    ...warn(isGone, { kind: 'unreachable', text: 'is gone', advice: "check the host's network", degrades: true }),
+    ...warn(isGone, { kind: 'unreachable', text: 'is gone', degrades: true }).map(w => ({ ...w, advice: `run \`p2pctl node rm ${w.name}\`` })),
     ...warn(i => i % 5 === 1, { kind: 'disk', text: 'cache reduced to 2 GiB', advice: 'free disk space on that host', degrades: false }),
   ];
   Object.assign(status, { members, warnings, self: ids[0], degraded: true, summary: 'The farm needs attention: host-7 is gone.' });

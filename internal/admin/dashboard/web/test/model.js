@@ -1,7 +1,7 @@
 import assert from 'node:assert/strict';
 import test from 'node:test';
 import { bytes, sum } from '../src/format.js';
-import { OTHERS, deployment, foldWarnings, graph, linkRates, rebootRisks, rollout, runbook } from '../src/model.js';
+import { OTHERS, deployment, foldWarnings, graph, headline, linkRates, problemCounts, problemText, rebootRisks, rollout, runbook, sharedAdvice } from '../src/model.js';
 
 const time = second => new Date(1000 * second).toISOString();
 const swarm = (second, slowBytes) => ({
@@ -60,4 +60,23 @@ test('many warnings of one kind about hosts are one group', () => {
 test('runbook returns a URL only for pods', () => {
   assert.match(runbook({ members: [{}, { node: { in_pod: true } }] }), /^https:/);
   assert.match(runbook({ members: [{}, { node: {} }] }), /^\/usr\/share/);
+});
+
+test('headline omits the advice, and problemCounts separates notices from warnings', () => {
+  const summary = 'The farm needs attention: a is gone; check its network.', [warning, notice] = [{ degrades: true }, { degrades: false }];
+  assert.equal(headline({ summary, degraded: true, warnings: [warning] }), 'The farm needs attention.');
+  assert.equal(headline({ summary, degraded: false, warnings: [notice] }), 'The farm works.');
+  assert.equal(headline({ summary: 'All is well.', warnings: [] }), 'All is well.');
+  assert.equal(problemCounts([warning, notice, notice]), '1 warning and 2 notices');
+  assert.equal(problemCounts([notice]), '1 notice');
+});
+
+test('problemText names an unreachable host', () => {
+  assert.equal(problemText({ kind: 'unreachable', member: 'id', name: 'web', text: 'is gone' }), 'host web is gone');
+  assert.equal(problemText({ kind: 'disk', member: 'id', name: 'web', text: 'the disk is full' }), 'the disk is full');
+});
+
+test('sharedAdvice omits advice that applies to only one host', () => {
+  assert.equal(sharedAdvice([{ advice: 'free disk space' }, { advice: 'free disk space' }]), 'free disk space');
+  assert.equal(sharedAdvice([{ advice: 'node rm a' }, { advice: 'node rm b' }]), undefined);
 });

@@ -103,6 +103,7 @@ async function aLostHostIsAnAlarm() {
   process.kill(nodes[1].pid, 'SIGKILL');
   await open('Alarms');
   await see('If you reboot web-2');
+  await see('Host web-2 ');
   await check('alarm');
   await activate('link', 'web-2');
   await activate('button', 'Forget web-2');
@@ -125,6 +126,7 @@ async function aLargeFarmStaysUsable() {
   await page.goto('/#alarms');
   await see('200 hosts: disk');
   await seeCount('tbody tr', 10);
+  await see('p2pctl node rm host-57');
   await check('many alarms');
   await page.unrouteAll({ behavior: 'ignoreErrors' });
 }
