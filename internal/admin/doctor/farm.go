@@ -75,7 +75,7 @@ func checkMembers(n adminapi.NodeStatus, members []adminapi.MemberProbe) (result
 
 	reached := len(members) - len(to)
 	hint := "start p2pd on the affected hosts and open the TCP ports shown; if a host is permanently gone, " +
-		"remove it with p2pctl node rm NAME"
+		removalAdvice(members)
 	if reached == 0 {
 		hint = "check this host's network first; then " + hint
 	}
@@ -93,6 +93,29 @@ func checkMembers(n adminapi.NodeStatus, members []adminapi.MemberProbe) (result
 		"have clocks that differ from this host's clock",
 		"check the time synchronisation on both hosts with timedatectl")
 	return results
+}
+
+// removalAdvice returns the command that removes the unreachable members. It identifies a member by its ID if another
+// member has the same name, as happens after a host is reinstalled.
+func removalAdvice(members []adminapi.MemberProbe) string {
+	var targets []string
+	for _, m := range members {
+		if m.Error == "" || len(targets) == maxListed {
+			continue
+		}
+
+		isNamesake := func(other adminapi.MemberProbe) bool { return other.Name == m.Name && other.ID != m.ID }
+		if slices.ContainsFunc(members, isNamesake) {
+			targets = append(targets, adminapi.HostArgument("", m.ID))
+		} else {
+			targets = append(targets, adminapi.HostArgument(m.Name, m.ID))
+		}
+	}
+
+	if len(targets) == 1 {
+		return "run p2pctl node rm " + targets[0] + " on a server"
+	}
+	return "run p2pctl node rm NAME on a server, where NAME is " + strings.Join(targets, " or ")
 }
 
 // checkQuorum returns Failed when the node cannot use the catalog, and Warning when a voter has a

@@ -110,3 +110,22 @@ func TestDoctorWarnsIfDiskIsTooFullForPushes(t *testing.T) {
 	}
 	t.Error("doctor reported no disk warning that mentions hosted.min_free")
 }
+
+func TestDoctorNamesHostsToRemove(t *testing.T) {
+	gone := func(id, name string) adminapi.MemberProbe {
+		return adminapi.MemberProbe{Member: member.Member{ID: id, Name: name}, Error: "refused"}
+	}
+	running := adminapi.MemberProbe{Member: member.Member{ID: "id-1", Name: "web-1"}}
+
+	for want, members := range map[string][]adminapi.MemberProbe{
+		"p2pctl node rm web-2 on a server":                       {running, gone("id-2", "web-2")},
+		"p2pctl node rm id-3 on a server":                        {running, gone("id-3", "web-1")},
+		"p2pctl node rm id-5 on a server":                        {running, gone("id-5", "a;reboot")},
+		"p2pctl node rm NAME on a server, where NAME is a or db": {gone("id-6", "a"), gone("id-7", "db")},
+	} {
+		got := doctor.Farm(adminapi.NodeStatus{}, adminapi.Probes{Members: members}, adminapi.CatalogStatus{})[0]
+		if !strings.HasSuffix(got.Hint, want) {
+			t.Errorf("hint = %q; want it to end with %q", got.Hint, want)
+		}
+	}
+}
