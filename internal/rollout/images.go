@@ -30,12 +30,16 @@ func (o *Operator) List(ctx context.Context, q imageapi.Request) (imageapi.Resul
 // result lists the image once per tag. A bare digest matches in all repositories. For a blocked digest, the result may
 // contain blocks but no images.
 func (o *Operator) Inspect(ctx context.Context, q imageapi.Request) (out imageapi.Result, err error) {
+	p := o.follower.fresh(ctx).plan
+	if len(q.Images) == 1 && q.User == "" { // a deployer must specify the repository
+		q.Images = []string{p.expandShortDigest(q.Images[0])}
+	}
+
 	requested, err := o.parseOne(ctx, q)
 	if err != nil {
 		return out, err
 	}
 
-	p := o.follower.fresh(ctx).plan
 	image, err := o.served(ctx, p, requested, true)
 	if errors.Is(err, oci.ErrNotFound) { // fall back to a platform-specific digest, without the tag
 		image, err = o.served(ctx, p, requested, false)

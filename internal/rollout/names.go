@@ -75,6 +75,22 @@ func (o *Operator) parseOne(ctx context.Context, q imageapi.Request) (oci.Image,
 	return images[0], nil
 }
 
+// expandShortDigest returns the blocked digest or pinned tag that a status warning identifies by a short digest (see
+// imageapi.ShortDigest). Any other text is returned unchanged.
+func (p *imagePlan) expandShortDigest(text string) string {
+	for _, b := range p.Blocks {
+		if imageapi.ShortDigest(oci.Image{Digest: b.Digest}) == text {
+			return b.Digest.String()
+		}
+	}
+	for _, pin := range p.sortedPins() {
+		if imageapi.ShortDigest(pin.Name) == text {
+			return pin.Name.ByTag().String()
+		}
+	}
+	return text
+}
+
 // Repositories returns the repository of each image in q, so that the caller can check permissions. It parses names in
 // the same way as the commands, but performs no lookups.
 func (o *Operator) Repositories(q imageapi.Request) (repos []oci.Repository, _ error) {

@@ -3,6 +3,7 @@ package health
 import (
 	"cmp"
 	"fmt"
+	"regexp"
 	"slices"
 	"strings"
 	"time"
@@ -35,11 +36,7 @@ var warningKinds = [...]warningKind{
 	{adminapi.WarnNetwork, "check this host's own network first, then the other hosts"},
 	{adminapi.WarnServers, "start a server"},
 	{adminapi.WarnUnreachable, unreachableAdvice},
-	{
-		adminapi.WarnBlocked,
-		"replace the containers that use the blocked image, and remove the image; " +
-			"`p2pctl image inspect IMAGE` lists the affected hosts",
-	},
+	{adminapi.WarnBlocked, "replace the containers that use the blocked image, and remove the image"},
 	{adminapi.WarnDisk, "free disk space on that host, or lower cache.min_free"},
 	{adminapi.WarnAlarm, "read `journalctl -u p2pd` on that host"},
 	{adminapi.WarnCatalog, "run `p2pctl catalog`"},
@@ -60,7 +57,7 @@ var warningKinds = [...]warningKind{
 	{adminapi.WarnPrivate, privateAdvice},
 	{adminapi.WarnEngine, "run `p2pctl doctor` on that host"},
 	{adminapi.WarnTag, "pull the tag on that host to get the pinned image"},
-	{adminapi.WarnOutdated, "replace the outdated containers; `p2pctl image inspect IMAGE` lists the affected hosts"},
+	{adminapi.WarnOutdated, "replace the outdated containers"},
 	{adminapi.WarnImageSpace, "raise hosted.max_size or cache.max_size on that server"},
 	{adminapi.WarnPin, "pin the tag again without --ttl, or check that the upstream tag points to the right digest"},
 	{adminapi.WarnTrust, "see `p2pctl node ls`"},
@@ -87,7 +84,7 @@ func (s *assessment) explain() {
 	names := s.names()
 	for i := range s.Warnings {
 		w := &s.Warnings[i]
-		w.Advice = cmp.Or(w.Advice, warningKinds[slices.Index(kinds, w.Kind)].advice)
+		w.Advice = cmp.Or(w.Advice, defaultAdvice(w.Kind))
 		w.Since = s.startOf(*w)
 		w.Name = names.Replace(w.Member)
 		w.Text = names.Replace(w.Text)
@@ -119,14 +116,15 @@ func (s *assessment) dropConsequences() {
 	})
 }
 
-// AddPinTags adds the matching tag from s.Pins after each digest in the warning texts. Tags are added in this separate
-// step because they may be private, whereas any client can read the warnings. The caller must first limit s.Pins to the
-// pins that the client may see.
+// AddPinTags adds the matching tag from s.Pins after each digest in the warnings, and replaces the digest in a
+// suggested command. Tags are added in this separate step because they may be private, whereas any client can read the
+// warnings. The caller must first limit s.Pins to the pins that the client may see.
 func AddPinTags(s *adminapi.FarmStatus) {
 	var pairs []string
 	for _, pin := range s.Pins {
 		short := imageapi.ShortDigest(pin.Name)
-		pairs = append(pairs, short, short+" ("+pin.Name.ByTag().String()+")")
+		tag := pin.Name.ByTag().String()
+		pairs = append(pairs, short, short+" ("+tag+")", inspectCommand(short), inspectCommand(tag))
 	}
 
 	names := strings.NewReplacer(pairs...)
@@ -134,7 +132,27 @@ func AddPinTags(s *adminapi.FarmStatus) {
 	s.Warnings = slices.Clone(s.Warnings)
 	for i, w := range s.Warnings {
 		s.Warnings[i].Text = names.Replace(w.Text)
+		s.Warnings[i].Advice = names.Replace(w.Advice)
 	}
+}
+
+func inspectCommand(image string) string { return "`p2pctl image inspect " + image + "`" }
+
+var shortDigest = regexp.MustCompile(`^sha\d+:[0-9a-f]{12}$`)
+
+// adviseInspect extends the default advice of the last warning with the command that inspects an image. The digest
+// comes from another member, so it is used only if it is safe to paste into a shell.
+func (s *assessment) adviseInspect(digest string) {
+	if !shortDigest.MatchString(digest) {
+		digest = "IMAGE"
+	}
+
+	w := &s.Warnings[len(s.Warnings)-1]
+	w.Advice = defaultAdvice(w.Kind) + "; " + inspectCommand(digest) + " lists the affected hosts"
+}
+
+func defaultAdvice(kind string) string {
+	return warningKinds[slices.Index(WarningKinds(), kind)].advice
 }
 
 // names returns a replacer that turns the IDs of members into their names.

@@ -130,6 +130,7 @@ func (s *assessment) checkBlocked() {
 			facts = append(facts, "is still tagged on "+summarizeHosts(hosts))
 		}
 		s.warn(adminapi.WarnBlocked, "", "the blocked image "+d+" "+strings.Join(facts, ", and "))
+		s.adviseInspect(d)
 	}
 }
 
@@ -148,5 +149,6 @@ func (s *assessment) checkOutdated() {
 	for _, d := range slices.Sorted(maps.Keys(outdated)) {
 		s.notify(adminapi.WarnOutdated, "",
 			fmt.Sprintf("%d of %d hosts are running an older version of the pinned image %s", outdated[d], all[d], d))
+		s.adviseInspect(d)
 	}
 }

@@ -1,6 +1,7 @@
 package farmtest
 
 import (
+	"fmt"
 	"net/http"
 	"os"
 	"regexp"
@@ -125,6 +126,7 @@ func TestStatusReportsBlockedImageStillInUse(t *testing.T) {
 		time.Sleep(time.Minute)
 		wantSummary(t, f.Nodes[0], true,
 			"the blocked image sha256:\\w+ runs on "+f.Nodes[0].Name()+", and is still tagged on 2 hosts")
+		followInspectAdvice(t, f, bad.Digest)
 		tagged.Change(func(*p2pengineapi.Report) {
 			if !slices.Contains(tagged.Orders.Pins, tag.At(bad.Digest)) {
 				t.Errorf("pins sent to the container engine = %v; want them to include the blocked image's tag",
@@ -162,7 +164,24 @@ func TestStatusReportsOutdatedContainers(t *testing.T) {
 		time.Sleep(time.Minute)
 		wantSummary(t, f.Nodes[0], false,
 			"^The farm works, but 1 of 2 hosts are running an older version .*"+testfarm.WebStable)
+		wantSummary(t, f.Nodes[0], false, "`p2pctl image inspect [a-z./]*"+testfarm.WebStable+"`")
+		followInspectAdvice(t, f, versions[1].Digest)
 	})
+}
+
+// followInspectAdvice runs the p2pctl image inspect command in the first warning's advice. The result must describe the
+// given digest and report the hosts that run the image.
+func followInspectAdvice(t *testing.T, f *testfarm.Farm, want oci.Digest) {
+	t.Helper()
+	s, err := f.Nodes[0].Admin().Status(t.Context(), 0)
+	testfarm.NoError(t, err)
+	_, target, _ := strings.Cut(s.Warnings[0].Advice, "`p2pctl image inspect ")
+	target, _, _ = strings.Cut(target, "`")
+
+	r := testfarm.RunImageCommand(t, f, imageapi.Inspect, target, imageapi.Request{})
+	if !strings.Contains(fmt.Sprint(r.Images, r.Blocks), want.String()) || len(r.Engines)+len(r.RunsOn) == 0 {
+		t.Errorf("image inspect %s = %+v; want digest %s and its hosts", target, r, want)
+	}
 }
 
 func TestStatusDegradesOnSecondUpstreamError(t *testing.T) {
