@@ -75,7 +75,7 @@ func (a *app) digestText(d oci.Digest) string {
 func (a *app) imagesText(r imageapi.Result) string {
 	pins := map[oci.Image]string{}
 	for _, pin := range r.Pins {
-		pins[pin.Name] = "pinned " + untilText(pin)
+		pins[pin.Name] = "pinned " + cmp.Or(untilText(pin), "indefinitely")
 	}
 
 	t := newTable("IMAGE", "DIGEST", ">SIZE", ">HOSTS", "KEPT")
