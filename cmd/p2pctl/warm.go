@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"os"
 	"slices"
 	"strconv"
 	"strings"
@@ -16,6 +17,7 @@ import (
 
 	"github.com/pullonce/pullonce/internal/admin/adminapi"
 	"github.com/pullonce/pullonce/internal/imageapi"
+	"github.com/pullonce/pullonce/internal/support/kube"
 	"github.com/pullonce/pullonce/internal/support/sleep"
 )
 
@@ -66,7 +68,8 @@ hosts then switch at the same time. With --engine, the tags in their engines are
 A failure, a timeout or Ctrl-C leaves the pins unchanged. If p2pctl is killed, the pins return
 to their previous state after a minute.
 
-With --keep, the images stay warm on current and future hosts until you run p2pctl unkeep.
+With --keep, the images stay warm on current and future hosts until you run
+p2pctl unkeep IMAGE.
 For a pinned tag, hosts keep the pinned image. For other tags, they follow changes at the
 upstream. p2pctl image ls lists the images that are kept warm.
 
@@ -83,7 +86,8 @@ towards --wait unless you list them in --hosts.`,
 	cmd.Flags().StringSliceVar(&o.platforms, "platform", nil,
 		"platforms to download the images for, such as linux/arm64 (default: each host's own platform)")
 	cmd.Flags().BoolVar(&o.pin, "pin", false, "pin the tags when enough hosts have the images")
-	cmd.Flags().BoolVar(&o.keep, "keep", false, "keep the images cached and up to date until you run p2pctl unkeep")
+	cmd.Flags().BoolVar(&o.keep, "keep", false,
+		"keep the images cached and up to date until you run p2pctl unkeep IMAGE")
 	cmd.MarkFlagsMutuallyExclusive("keep", "ttl")
 	return cmd
 }
@@ -332,6 +336,10 @@ func warmedText(r imageapi.Result, inEngines bool) string {
 	if len(r.Pins) > 0 {
 		out.WriteString(pinLimits)
 	}
+	if os.Getenv(kube.HostEnv) != "" {
+		return out.String() + "The images are in Pullonce's cache. Each engine pulls them when a pod needs them.\n"
+	}
+
 	out.WriteString("The images are in Pullonce's cache, but not yet in the engines. On each host, run:\n")
 	for _, i := range r.Images {
 		isPinned := slices.ContainsFunc(r.Pins, func(pin imageapi.Pin) bool { return pin.Name == i.Name })

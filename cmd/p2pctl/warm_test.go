@@ -275,3 +275,13 @@ func TestKeepRuleSkipsImageForUnsupportedPlatform(t *testing.T) {
 		}
 	})
 }
+
+func TestWarmInPodOmitsDockerPull(t *testing.T) {
+	r := imageapi.Result{Images: []imageapi.Image{{Pull: "team/web@sha256:4f2a"}}}
+	for host, want := range map[string]bool{"": true, "10.96.0.1": false} {
+		t.Setenv("KUBERNETES_SERVICE_HOST", host)
+		if got := warmedText(r, false); strings.Contains(got, "docker pull") != want {
+			t.Errorf("output with KUBERNETES_SERVICE_HOST=%s: %q; want advice to run docker pull: %t", host, got, want)
+		}
+	}
+}
