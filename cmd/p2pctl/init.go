@@ -37,7 +37,7 @@ func newInit(a *app) *cobra.Command {
 		Long: `p2pctl init generates the server token and an agent token for a new farm. It does not need
 or affect a running p2pd. Run it once, on any machine.
 
-On each host, run p2pctl join with one of the tokens. The token determines
+On each host, run p2pctl join SEED --token-file FILE with one of the tokens, which determines
 the host's role. Anyone with the server token controls the farm, so in a large farm give it
 to only three or five hosts, and give the agent token to all others.
 
@@ -171,7 +171,8 @@ func (a *app) printTokens(server, agent token.Token, dir string) error {
 	text := fmt.Sprintf(`server token: %s
 agent token:  %s
 
-On each host, run p2pctl join with one of the tokens.
+On each host, run sudo p2pctl join SEED --token-file FILE, where SEED is a server's address.
+With the server token, add --server.
 Anyone with the server token controls the farm. Keep a copy in a safe place.
 `, shownServer, shownAgent)
 	return a.print(farmTokens{header, server.Text(), agent.Text()}, text)

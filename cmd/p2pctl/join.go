@@ -424,7 +424,7 @@ func (a *app) setUpEngines(ctx context.Context, engines []engineconfig.Engine, o
 	steps.output = "table"
 
 	if len(engines) == 0 {
-		a.inform("no container engine is installed: run p2pctl setup after you install one")
+		a.inform("no container engine is installed: run sudo p2pctl setup ENGINE after you install one")
 	}
 
 	var failures []error // keep going, so that the remaining engines still get the mirror

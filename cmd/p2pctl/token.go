@@ -80,7 +80,7 @@ func newTokenRevoke(a *app) *cobra.Command {
 		Use:   "revoke ID",
 		Short: "Revoke an agent token and all agents that joined with it",
 		Long: `p2pctl token revoke permanently revokes an agent token and all certificates issued for it.
-First run p2pctl join with a new token on the hosts that you want to keep. If agents still
+First use p2pctl join to give a new token to the hosts that you want to keep. If agents still
 use the token, the command asks for confirmation.
 
 ID is the part of the token between the first two dots. You can also pass the whole token.`,
