@@ -135,17 +135,17 @@ components:
           type: string
         leader:
           type: string
+        live_voters:
+          type: integer
         states:
           additionalProperties:
             type: integer
           type: object
-        voters:
-          type: integer
       required:
       - id
       - leader
       - commit
-      - voters
+      - live_voters
       - states
       type: object
     FarmResponse:

@@ -305,7 +305,7 @@ func farmCatalogLine(c adminapi.FarmCatalog, members []adminapi.MemberStatus) st
 	line := "catalog: none yet"
 	if c.ID != "" {
 		line = fmt.Sprintf("catalog %s: %s, %s, commit %d",
-			shortID(c.ID), plural(c.Voters, "voter"), leaderText(c.Leader), c.Commit)
+			shortID(c.ID), plural(c.LiveVoters, "live voter"), leaderText(c.Leader), c.Commit)
 	}
 
 	for _, state := range slices.Sorted(maps.Keys(c.States)) {

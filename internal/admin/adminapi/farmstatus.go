@@ -109,11 +109,11 @@ func (r FarmRing) Differs(hash string) bool { return hash != "" && hash != r.Has
 
 // FarmCatalog describes the catalog reported by most members.
 type FarmCatalog struct {
-	ID     string         `json:"id"`     // "" if no member reports a catalog
-	Leader string         `json:"leader"` // leader's node ID; "" if unknown
-	Commit uint64         `json:"commit"`
-	Voters int            `json:"voters"` // number of members that are voters
-	States map[string]int `json:"states"` // number of members for each catalog state
+	ID         string         `json:"id"`     // "" if no member reports a catalog
+	Leader     string         `json:"leader"` // leader's node ID; "" if unknown
+	Commit     uint64         `json:"commit"`
+	LiveVoters int            `json:"live_voters"` // number of voters that responded
+	States     map[string]int `json:"states"`      // number of members for each catalog state
 }
 
 // Default and limits for the timeout parameter of /v1/status, which sets how long members have to respond.

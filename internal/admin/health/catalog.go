@@ -44,7 +44,7 @@ func (s *assessment) catalog() *adminapi.FarmCatalog {
 		}
 		c.Commit = max(c.Commit, n.Catalog.Commit)
 		if n.Catalog.State == adminapi.CatalogVoter {
-			c.Voters++
+			c.LiveVoters++
 		}
 	}
 
@@ -112,7 +112,7 @@ func (s *assessment) checkCatalog() {
 // drainAdvice suggests returning a drained server to service if the catalog has a leader but too few voters to tolerate
 // a failure. Otherwise, it returns "".
 func (s *assessment) drainAdvice() string {
-	if s.Catalog.Leader == "" || s.Catalog.Voters >= 3 {
+	if s.Catalog.Leader == "" || s.Catalog.LiveVoters >= 3 {
 		return ""
 	}
 

@@ -46,7 +46,8 @@ func TestFarmStatusSummarizesHostedContent(t *testing.T) {
 
 	c := s.Catalog
 	if c == nil ||
-		c.ID != "x" || c.Leader != "a" || c.Commit != 9 || c.Voters != 1 || c.States[adminapi.CatalogNonVoter] != 1 {
+		c.ID != "x" || c.Leader != "a" || c.Commit != 9 || c.LiveVoters != 1 ||
+		c.States[adminapi.CatalogNonVoter] != 1 {
 		t.Errorf("Catalog = %+v; want ID x, leader a, commit 9, 1 voter and 1 non-voter", s.Catalog)
 	}
 
