@@ -188,7 +188,8 @@ func firstServerSummary(expect int) string {
 	const waits = "This is the first server of its farm. It serves pulls while it waits for the other servers."
 	switch expect {
 	case 0:
-		return waits + " If the farm will have only one or two servers, run join again with --expect."
+		return waits + " If the farm will have only one or two servers, run join again with --expect 1 or " +
+			"--expect 2."
 	case 1:
 		return "This is the only server of its farm. Agents can join now."
 	}

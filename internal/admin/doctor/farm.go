@@ -151,12 +151,12 @@ func checkDisk(n adminapi.NodeStatus, minFree int64) Result {
 	case n.LacksHostedSpace():
 		return Result{
 			"disk", Warning, humanize.IBytes(uint64(s.FreeBytes)) + " free, less than hosted.min_free",
-			"this server cannot store pushed images: free some space, or lower hosted.min_free",
+			"this server cannot store pushed images: free some space, or lower hosted.min_free and restart p2pd",
 		}
 	case s.FreeBytes < minFree:
 		return Result{
 			"disk", Warning, text,
-			"the node has little or no room to cache layers: free some space, or lower cache.min_free",
+			"the node has little or no room to cache layers: free some space, or lower cache.min_free and restart p2pd",
 		}
 	case s.Alarm != "":
 		return Result{"disk", Failed, s.Alarm, broken}
@@ -184,7 +184,7 @@ func checkUpstreams(n adminapi.NodeStatus, p adminapi.Probes) (results []Result)
 			r = Result{
 				name, Failed, problem,
 				"check DNS and the upstream's url, proxy and ca_file settings; " +
-					"if this host has no internet access, set 'egress: no' in its configuration",
+					"if this host has no internet access, set 'egress: no' in its configuration and restart p2pd",
 			}
 		case stats.Cause == adminapi.CauseRateLimit:
 			r = Result{name, Warning, "reachable, but " + stats.Problem, quotaHint}

@@ -37,7 +37,7 @@ var warningKinds = [...]warningKind{
 	{adminapi.WarnServers, "start a server"},
 	{adminapi.WarnUnreachable, unreachableAdvice},
 	{adminapi.WarnBlocked, "replace the containers that use the blocked image, and remove the image"},
-	{adminapi.WarnDisk, "free disk space on that host, or lower cache.min_free"},
+	{adminapi.WarnDisk, "free disk space on that host, or lower cache.min_free and restart p2pd"},
 	{adminapi.WarnAlarm, "read `journalctl -u p2pd` on that host"},
 	{adminapi.WarnCatalog, "run `p2pctl catalog`"},
 	{

@@ -50,7 +50,7 @@ var podWording = strings.NewReplacer(
 	"lower catalog.expect with `p2pctl join --expect` or the P2PD_CATALOG_EXPECT environment variable",
 	"lower servers.replicas in the chart's values",
 	"lower catalog.expect", "lower servers.replicas in the chart's values",
-	", or lower cache.min_free", "", // omitted: a lower min_free would make the kubelet evict pods
+	", or lower cache.min_free and restart p2pd", "", // a lower min_free would make the kubelet evict pods
 	"the configuration of all hosts", "the `config` section of the chart's values",
 )
 

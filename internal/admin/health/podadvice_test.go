@@ -115,7 +115,7 @@ func TestAdviceInPodMentionsCABundleConfigMap(t *testing.T) {
 func TestAdviceInPodDoesNotSuggestLowerFreeSpaceLimit(t *testing.T) {
 	low := adminapi.Store{DiskBytes: 100 << 30, FreeBytes: 14 << 30, MinFreeBytes: 20 << 30, BudgetBytes: 2 << 30}
 	for inPod, want := range map[bool]string{
-		false: "free disk space on that host, or lower cache.min_free.",
+		false: "free disk space on that host, or lower cache.min_free and restart p2pd.",
 		true:  "free disk space on that host.",
 	} {
 		s := assess(testMember{id: "a", node: adminapi.NodeStatus{InPod: inPod, Store: low}})
