@@ -29,8 +29,8 @@ pullonce_containers: false
 # restarts Docker. null keeps the host's current setting. See docs/docker-proxy.md.
 pullonce_docker_proxy: null
 
-# Whether the role may restart Docker 29.0 to 29.2 when it has containers or belongs to a swarm. These versions cannot reload
-# safely, so adding or removing the mirror requires a restart. See docs/docker.md.
+# Whether the role may restart Docker when it has containers or belongs to a swarm. Docker needs a restart when its proxy
+# is enabled, changed or removed. Docker 29.0 to 29.2 also need one when the mirror changes. See docs/ansible.md.
 pullonce_allow_docker_restart: false
 
 # Whether to run p2pengine, which is required for p2pctl warm --engine. It has access to the container engine's socket,

@@ -13,8 +13,16 @@
   check_mode: false
   when: pullonce_engines == 'auto'
 
-- name: Configure the engines to pull through the node
-  ansible.builtin.command: p2pctl setup {{ item }} -o json {{ '--yes' if pullonce_allow_docker_restart | bool else '' }}
-  loop: "{{ pullonce_host_engines }}"
+- name: Configure Docker to pull through the node
+  ansible.builtin.include_tasks: docker.yml
+  vars:
+    pullonce_docker_flags: ""
+  when: "'docker' in pullonce_host_engines"
+
+- name: Configure the other engines to pull through the node
+  ansible.builtin.command:
+    cmd: p2pctl setup {{ item }} -o json
+    stdin: "no"
+  loop: "{{ pullonce_host_engines | reject('eq', 'docker') }}"
   register: pullonce_setup
   changed_when: pullonce_setup.rc == 0 and (pullonce_setup.stdout | from_json).changed

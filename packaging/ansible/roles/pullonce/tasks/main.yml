@@ -88,10 +88,10 @@
 
 # This restarts Docker on the first run, and whenever the list of upstreams changes.
 - name: Enable the registry proxy for Docker
-  ansible.builtin.command: p2pctl setup docker --proxy --yes -o json
+  ansible.builtin.include_tasks: docker.yml
+  vars:
+    pullonce_docker_flags: --proxy
   when: pullonce_docker_proxy is not none and pullonce_docker_proxy | bool and 'docker' in pullonce_host_engines
-  register: pullonce_setup
-  changed_when: pullonce_setup.rc == 0 and (pullonce_setup.stdout | from_json).changed
 
 - name: Remove the registry proxy configuration
   ansible.builtin.import_tasks: undo_proxy.yml

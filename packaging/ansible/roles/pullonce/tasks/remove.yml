@@ -30,6 +30,7 @@
 - name: Remove Docker's mirror, with a restart if necessary
   ansible.builtin.shell:
     cmd: if systemctl --quiet is-active docker.service; then p2pctl setup docker --undo --yes; fi
+    stdin: "no"
     removes: /etc/docker/pullonce-undo.json
   when: pullonce_program.stat.exists and pullonce_allow_docker_restart | bool
 

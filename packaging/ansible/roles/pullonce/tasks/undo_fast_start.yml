@@ -3,5 +3,6 @@
 - name: Disable fast start
   ansible.builtin.command:
     cmd: p2pctl setup {{ item }} --fast-start --undo
+    stdin: "no"
     removes: /etc/{{ item }}/pullonce-fast-start-undo.json
   loop: [docker, containerd]

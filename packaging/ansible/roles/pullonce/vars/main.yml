@@ -7,6 +7,9 @@ pullonce_auto_engines: "{{ ['docker', 'containerd', 'crio', 'podman'] | select('
 pullonce_host_engines: "{{ pullonce_auto_engines if pullonce_engines == 'auto' else pullonce_engines }}"
 pullonce_capable_engines: "{{ pullonce_host_engines | intersect(['docker', 'containerd']) }}"
 
+# The plan for Docker's mirror or proxy lists effects only if it restarts Docker. Check mode skips the plan.
+pullonce_restarts_docker: "{{ not ansible_check_mode and 'effects' in pullonce_docker_plan.stdout | from_json }}"
+
 pullonce_format: "{{ 'deb' if ansible_facts.pkg_mgr == 'apt' else 'rpm' }}"
 pullonce_package_patterns:
   deb: {x86_64: pullonce_*_amd64.deb, aarch64: pullonce_*_arm64.deb}
