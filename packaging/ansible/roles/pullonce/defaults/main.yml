@@ -11,6 +11,10 @@ pullonce_config: {}
 # Additional settings for servers only. They are merged into pullonce_config. Lists are replaced, not appended to.
 pullonce_server_config: {}
 
+# Secret files that the configuration refers to, as a map from file names to contents. The role writes them to
+# /etc/p2pd/credentials.
+pullonce_secret_files: {}
+
 # Images to keep cached on all hosts, including hosts that join later. When a tag changes, the hosts download the new
 # image. See docs/rollouts.md.
 pullonce_warm_keep: []

@@ -39,6 +39,10 @@
   vars:
     pullonce_token_source: "{{ pullonce_token_dir }}"
 
+- name: Install the secret files
+  ansible.builtin.include_tasks: secrets.yml
+  when: pullonce_secret_files | length > 0
+
 # The default configuration file contains only comments and the token path.
 - name: Check for a manually edited configuration
   ansible.builtin.shell: >-
