@@ -33,6 +33,28 @@
       ansible.builtin.import_tasks: init.yml
       vars:
         pullonce_token_source: "{{ pullonce_token_dir }}"
+      when: not ansible_check_mode
+
+- name: Check whether the package is installed
+  ansible.builtin.stat:
+    path: /usr/bin/p2pctl
+    get_checksum: false
+  register: pullonce_program
+  when: ansible_check_mode
+
+# The remaining tasks need the package and the tokens, which check mode does not provide.
+- name: Finish the check of a new host
+  when:
+    - ansible_check_mode
+    - not pullonce_program.stat.exists or (pullonce_token_dir ~ '/server.token') is not file
+  block:
+    - name: Report the pending setup
+      ansible.builtin.debug:
+        msg: A real run would add this host to the farm and configure its container engines.
+      changed_when: true
+
+    - name: Skip the remaining tasks
+      ansible.builtin.meta: end_role
 
 - name: Write the token
   ansible.builtin.import_tasks: token.yml
@@ -86,6 +108,7 @@
 
 - name: Wait for the node
   ansible.builtin.import_tasks: ready.yml
+  when: not ansible_check_mode # check mode does not start a stopped node
 
 - name: Set up the engines
   ansible.builtin.import_tasks: engines.yml

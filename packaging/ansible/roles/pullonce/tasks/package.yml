@@ -23,16 +23,23 @@
 
 - name: Copy the newest package
   ansible.builtin.copy:
-    src: "{{ (pullonce_packages.files | max(attribute='mtime')).path }}"
+    src: "{{ pullonce_newest_package }}"
     dest: "{{ pullonce_package_copy }}"
     mode: "0644"
+  register: pullonce_copied
+
+- name: Report the pending installation or upgrade
+  ansible.builtin.debug:
+    msg: A real run would install {{ pullonce_newest_package | basename }}, unless the host already has this version.
+  changed_when: true
+  when: pullonce_copy_is_pending
 
 # An upgrade restarts p2pd. If the new release rejects the old configuration, main.yml completes the upgrade after
 # writing the new configuration.
 - name: Install the .deb
   ansible.builtin.apt:
     deb: "{{ pullonce_package_copy }}"
-  when: pullonce_format == 'deb'
+  when: pullonce_format == 'deb' and not pullonce_copy_is_pending
   register: pullonce_deb
   failed_when: pullonce_deb is failed and 'rejects the configuration' not in pullonce_deb | string
 
@@ -40,4 +47,4 @@
   ansible.builtin.dnf:
     name: "{{ pullonce_package_copy }}"
     disable_gpg_check: true # the file comes from the control node and has no signature
-  when: pullonce_format == 'rpm'
+  when: pullonce_format == 'rpm' and not pullonce_copy_is_pending

@@ -15,6 +15,10 @@ pullonce_package_patterns:
   deb: {x86_64: pullonce_*_amd64.deb, aarch64: pullonce_*_arm64.deb}
   rpm: {x86_64: pullonce-*.x86_64.rpm, aarch64: pullonce-*.aarch64.rpm}
 pullonce_package_pattern: "{{ pullonce_package_patterns[pullonce_format][ansible_facts.architecture] }}"
+pullonce_newest_package: "{{ (pullonce_packages.files | max(attribute='mtime')).path }}" # found on the control node
+
+# Check mode does not copy the package, so the package manager would inspect a missing or outdated file.
+pullonce_copy_is_pending: "{{ ansible_check_mode and pullonce_copied is changed }}"
 
 # The package file is left on the host, so that the next run does not have to upload it again.
 pullonce_package_copy: /var/cache/pullonce.{{ pullonce_format }}
