@@ -171,16 +171,16 @@ func cloudInitScript(t *testing.T, text string) string {
 	return strings.Join(config.Runcmd, "\n")
 }
 
-// checkRollingRestart checks that p2pd became ready on each host before it began to stop on the next host.
-func checkRollingRestart(t *testing.T, hosts []*host) {
+// checkRollingRestart checks that a service became ready on each host before it began to stop on the next host.
+func checkRollingRestart(t *testing.T, service string, hosts []*host) {
 	t.Helper()
 	previous := ""
 	for _, h := range hosts {
-		times := strings.Fields(h.run("for p in ActiveExit ActiveEnter; do systemctl show p2pd --timestamp=us+utc -P " +
-			"${p}Timestamp | cut -d' ' -f2,3 | tr ' ' T; done"))
+		times := strings.Fields(h.run("for p in ActiveExit ActiveEnter; do systemctl show " + service +
+			" --timestamp=us+utc -P ${p}Timestamp | cut -d' ' -f2,3 | tr ' ' T; done"))
 		if len(times) != 2 || times[0] < previous {
-			t.Fatalf("p2pd stop and start times on %s = %q; want both after the previous host's start at %q",
-				h.Name(), times, previous)
+			t.Fatalf("%s stop and start times on %s = %q; want both after the previous host's start at %q",
+				service, h.Name(), times, previous)
 		}
 		previous = times[1]
 	}
@@ -303,7 +303,7 @@ func TestAnsibleManagesFarmFromInstallToRemoval(t *testing.T) {
 			for _, h := range hosts {
 				h.run("test $(dpkg-query -Wf '${Version}' pullonce) = 2")
 			}
-			checkRollingRestart(t, hosts)
+			checkRollingRestart(t, "p2pd", hosts)
 		}},
 		{"features stay enabled until set to false", func(t *testing.T) {
 			a.run("systemctl is-active p2pengine")
@@ -353,7 +353,7 @@ func TestAnsibleManagesFarmFromInstallToRemoval(t *testing.T) {
 				localize(inventory+settings, "10.0.0.13:", "", "10.0.0.[21:29]", c.Addr().String()))
 			control.run(t, install)
 
-			checkRollingRestart(t, hosts)
+			checkRollingRestart(t, "p2pd", hosts)
 			c.mustPrint("cat /etc/p2pd/p2pd.yaml.*~", "forget_after") // the role backs up files that it did not write
 			a.run("! ls /etc/p2pd/p2pd.yaml.*~")
 			c.run("grep -q ^pullonce-agent /etc/p2pd/token && grep -q 'expect: 2' /etc/p2pd/p2pd.yaml")
