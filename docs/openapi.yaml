@@ -350,6 +350,10 @@ components:
           items:
             $ref: '#/components/schemas/imageapi.Host'
           type: array
+        gone:
+          items:
+            $ref: '#/components/schemas/imageapi.Host'
+          type: array
         history:
           items:
             $ref: '#/components/schemas/imageapi.Push'
@@ -918,6 +922,8 @@ components:
       type: object
     Probes:
       properties:
+        churn_expected:
+          type: boolean
         failing:
           items:
             type: string
@@ -1541,6 +1547,10 @@ components:
             $ref: '#/components/schemas/imageapi.Engine'
           type: array
         failed:
+          items:
+            $ref: '#/components/schemas/imageapi.Host'
+          type: array
+        gone:
           items:
             $ref: '#/components/schemas/imageapi.Host'
           type: array

@@ -10,6 +10,7 @@ import (
 
 	"github.com/pullonce/pullonce/internal/admin/adminapi"
 	"github.com/pullonce/pullonce/internal/auth"
+	"github.com/pullonce/pullonce/internal/farm/member"
 	"github.com/pullonce/pullonce/internal/farm/peers"
 	"github.com/pullonce/pullonce/internal/imageapi"
 	"github.com/pullonce/pullonce/internal/oci"
@@ -30,7 +31,7 @@ func (o adminBackend) RunImageCommand(
 		imageapi.Progress:     op.Progress,
 		imageapi.SetPin:       op.Pin,
 		imageapi.Unpin:        op.Unpin,
-		imageapi.List:         op.List,
+		imageapi.List:         o.listImages,
 		imageapi.Inspect:      op.Inspect,
 		imageapi.History:      op.History,
 		imageapi.Previous:     op.Previous,
@@ -45,6 +46,38 @@ func (o adminBackend) RunImageCommand(
 
 	result, err := commands[c](ctx, q)
 	return result, o.imageError(err)
+}
+
+// listImages lists the farm's images. If hosts are expected to come and go, it reports gone members separately from
+// failures, unless no other member responded: this node may then be partitioned.
+//
+// Commands that change pins or blocks must not do the same, because a gone host may be partitioned and still serving.
+func (o adminBackend) listImages(ctx context.Context, q imageapi.Request) (imageapi.Result, error) {
+	result, err := o.n.operator.List(ctx, q)
+	if err != nil || !o.n.cfg.Hosts.ExpectsChurn() {
+		return result, err
+	}
+
+	others := map[string]member.State{}
+	for _, m := range o.Members() {
+		if m.ID != o.n.id && m.State != member.Left {
+			others[m.ID] = m.State
+		}
+	}
+	if len(result.Failed) >= len(others) {
+		return result, nil
+	}
+
+	var failed []imageapi.Host
+	for _, h := range result.Failed {
+		if others[h.ID] == member.Gone {
+			result.Gone = append(result.Gone, h)
+		} else {
+			failed = append(failed, h)
+		}
+	}
+	result.Failed = failed
+	return result, nil
 }
 
 func (o adminBackend) imageError(err error) error {

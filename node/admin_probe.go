@@ -59,10 +59,11 @@ func (o adminBackend) Probe(ctx context.Context) adminapi.Probes {
 	members = sampleMembers(members)
 
 	p := adminapi.Probes{
-		Unprobed:     all - len(members),
-		Members:      make([]adminapi.MemberProbe, len(members)),
-		Upstreams:    map[string]string{},
-		MinFreeBytes: n.cfg.Store.MinFreeBytes,
+		Unprobed:      all - len(members),
+		Members:       make([]adminapi.MemberProbe, len(members)),
+		Upstreams:     map[string]string{},
+		MinFreeBytes:  n.cfg.Store.MinFreeBytes,
+		ChurnExpected: n.cfg.Hosts.ExpectsChurn(),
 	}
 
 	problems := make([]error, len(names))

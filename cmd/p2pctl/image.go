@@ -47,7 +47,8 @@ func newImageList(a *app) *cobra.Command {
 		Example: "  p2pctl image ls --hosted",
 		Args:    cobra.NoArgs,
 		Long: `p2pctl image ls lists the farm's images. The HOSTS column shows how many hosts have all layers for
-at least one platform. The exit code is 3 if a member does not respond.`,
+at least one platform. The exit code is 3 if a member does not respond. If gossip.forget_after is
+less than one hour, members that are gone cause only a notice, provided that another member responds.`,
 		RunE: a.command(func(ctx context.Context, _ []string) error {
 			var q imageapi.Request
 			if hosted {

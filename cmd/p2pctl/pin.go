@@ -140,7 +140,16 @@ func (a *app) showImageCommand(
 		return cmp.Or(a.print(r, text(r.Result)+a.hostWarnings(slices.Concat(r.Failed, engineWarnings(r.Result)))),
 			pinExitError(r.Result))
 	}
-	return cmp.Or(a.print(r, text(r.Result)+a.hostWarnings(r.Failed)), degradedIf(len(r.Failed) > 0))
+	return cmp.Or(a.print(r, text(r.Result)+a.hostWarnings(r.Failed)+a.goneNotice(r.Gone)),
+		degradedIf(len(r.Failed) > 0))
+}
+
+// goneNotice formats a notice about hosts whose absence is expected, or returns "" if there are none.
+func (a *app) goneNotice(hosts []imageapi.Host) string {
+	if len(hosts) == 0 {
+		return ""
+	}
+	return "\nnotice: the list excludes hosts that are gone: " + printable(a.joinHostNames(hosts)) + "\n"
 }
 
 // pinExitError returns errDegraded if a pin is not in effect on some host.

@@ -113,6 +113,9 @@ type Result struct {
 	Hosts []Host `json:"hosts,omitempty"`
 	// Failed lists the members that did not respond or reported an error.
 	Failed []Host `json:"failed,omitempty"`
+	// Gone lists the offline members of a farm whose hosts are expected to come and go. Only List sets this field, and
+	// it omits these members from Failed.
+	Gone []Host `json:"gone,omitempty"`
 	// Engines lists the available engine reports, sorted by node ID.
 	Engines []Engine `json:"engines,omitempty"`
 	// Truncated indicates that there are more images than fit into one response.

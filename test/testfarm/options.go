@@ -5,6 +5,7 @@ import (
 	"errors"
 	"net/http"
 	"testing"
+	"time"
 
 	"github.com/pullonce/pullonce/internal/admin/adminapi"
 	"github.com/pullonce/pullonce/internal/mirror"
@@ -36,6 +37,11 @@ func WithRegistryTLS(c *node.Config) {
 }
 
 func RegistryOverTLS(n *Node) string { return n.Host.IP().String() + ":5443" }
+
+// ForgetAfter returns an Options.Change function that sets gossip.forget_after on every node.
+func ForgetAfter(d time.Duration) func(int, *node.Config) {
+	return func(_ int, c *node.Config) { c.Hosts.ForgetAfter = d }
+}
 
 // FullDisk returns an option that simulates a disk below its minimum free space. floor is the number of bytes that the
 // cache can still hold.

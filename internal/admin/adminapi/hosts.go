@@ -52,6 +52,8 @@ type Probes struct {
 	Members List[MemberProbe] `json:"members"` // excludes this node and members that have left
 	// Unprobed is the number of agents that were not tested. In a large farm, the node tests only a sample.
 	Unprobed int `json:"unprobed,omitempty"`
+	// ChurnExpected reports whether hosts are expected to come and go, so that gone members are not a problem.
+	ChurnExpected bool `json:"churn_expected,omitempty"`
 	// Upstreams maps each upstream to an error message, or to "" if it responded. The map is empty if the node is
 	// configured with "egress: no".
 	Upstreams    map[string]string `json:"upstreams"`

@@ -13,6 +13,7 @@ import (
 	"github.com/dustin/go-humanize"
 
 	"github.com/pullonce/pullonce/internal/admin/adminapi"
+	"github.com/pullonce/pullonce/internal/farm/member"
 )
 
 const (
@@ -28,7 +29,8 @@ func Farm(n adminapi.NodeStatus, p adminapi.Probes, c adminapi.CatalogStatus) []
 			checkUpstreams(n, p))
 	}
 
-	members := checkMembers(n, p.Members)
+	present, notices := withoutExpectedLosses(p)
+	members := append(checkMembers(n, present), notices...)
 	if p.Unprobed > 0 {
 		text := fmt.Sprintf("tested the servers and a sample of the agents; skipped %d agents", p.Unprobed)
 		members = slices.Insert(members, 0, Result{"members", OK, text, ""})
@@ -36,6 +38,34 @@ func Farm(n adminapi.NodeStatus, p adminapi.Probes, c adminapi.CatalogStatus) []
 
 	return slices.Concat(members, []Result{checkQuorum(c), checkDisk(n, p.MinFreeBytes)},
 		checkUpstreams(n, p), []Result{checkCertificate(n.Trust), checkInternet(n, p)})
+}
+
+// withoutExpectedLosses returns the members that should respond, and a notice about the members that are gone from a
+// farm whose hosts are expected to come and go. If no member responds, this node may be partitioned, so no loss counts
+// as expected.
+func withoutExpectedLosses(p adminapi.Probes) (present []adminapi.MemberProbe, notices []Result) {
+	responds := func(m adminapi.MemberProbe) bool { return m.Error == "" }
+	if !p.ChurnExpected || !slices.ContainsFunc(p.Members, responds) {
+		return p.Members, nil
+	}
+
+	var gone []string
+	for _, m := range p.Members {
+		if m.State == member.Gone && !responds(m) {
+			gone = append(gone, m.Label()+" at "+m.PeerAddr)
+		} else {
+			present = append(present, m)
+		}
+	}
+	if len(gone) == 0 {
+		return present, nil
+	}
+
+	names := strings.Join(gone[:min(len(gone), maxListed)], ", ")
+	text := fmt.Sprintf("%d of %d are gone: %s", len(gone), len(p.Members), names)
+	const hint = "if these hosts were removed on purpose, no action is needed; " +
+		"the farm forgets them after gossip.forget_after"
+	return present, []Result{{"members", Notice, text, hint}}
 }
 
 // checkMembers returns one result for each kind of probe, listing the members that failed it. An unreachable member is

@@ -1,0 +1,131 @@
+package main
+
+import (
+	"errors"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/admin/doctor"
+	"github.com/pullonce/pullonce/internal/imageapi"
+	"github.com/pullonce/pullonce/test/testfarm"
+	"github.com/pullonce/pullonce/test/testsize"
+)
+
+// startChurnFarm starts a farm in which every node has the given gossip.forget_after setting.
+func startChurnFarm(t *testing.T, servers, agents int, forgetAfter time.Duration) *testfarm.Farm {
+	f := testfarm.Start(t, testfarm.Options{
+		Servers: servers,
+		Agents:  agents,
+		Change:  testfarm.ForgetAfter(forgetAfter),
+	})
+	testfarm.PutImage(t, f, 1, web, "stable", 2048)
+	return f
+}
+
+// stopHosts stops the nodes and waits until the farm has marked them as gone.
+func stopHosts(nodes ...*testfarm.Node) {
+	for _, n := range nodes {
+		n.Stop()
+	}
+	time.Sleep(2 * time.Minute)
+}
+
+// appAt returns an app that is connected to n, and the buffer that receives its output.
+func appAt(t *testing.T, n *testfarm.Node) (*app, *strings.Builder) {
+	var out strings.Builder
+	a := &app{client: n.Admin(), stdout: &out, stderr: &out}
+	a.withHostNames = a.hostNameReplacer(t.Context())
+	return a, &out
+}
+
+// imageCommandAt runs an image command on n, and returns its warnings and notices and its error.
+func imageCommandAt(t *testing.T, n *testfarm.Node, c imageapi.Command, q imageapi.Request) (string, error) {
+	a, out := appAt(t, n)
+	err := a.showImageCommand(t.Context(), c, q, func(imageapi.Result) string { return "" })
+	return out.String(), err
+}
+
+// memberChecks returns the problems that p2pctl doctor reports about the members and the quorum.
+func memberChecks(t *testing.T, n *testfarm.Node) string {
+	t.Helper()
+	probes, err := n.Admin().Probe(t.Context())
+	testfarm.NoError(t, err)
+	catalog, err := n.Admin().CatalogStatus(t.Context(), time.Minute)
+	testfarm.NoError(t, err)
+
+	var lines strings.Builder
+	for _, r := range doctor.Farm(n.MustStatus(), probes, catalog) {
+		isAboutMembers := strings.HasSuffix(r.Check, "members") || r.Check == "gossip" || r.Check == "quorum"
+		if isAboutMembers && r.Level != doctor.OK {
+			lines.WriteString(resultText(r, false))
+		}
+	}
+	return lines.String()
+}
+
+// If hosts are expected to come and go, doctor and image ls report gone members as a notice. Changes to pins and blocks
+// still report them as a problem, because a gone host may be partitioned and still serving.
+func TestChurnMakesGoneMembersNotice(t *testing.T) {
+	testsize.Heavy(t)
+	testfarm.Test(t, func(t *testing.T) {
+		f := startChurnFarm(t, 3, 1, 15*time.Minute)
+		at := f.Nodes[0]
+		gone := []*testfarm.Node{f.Nodes[2], f.Nodes[3]}
+		f.AwaitReady(f.Add(nil))
+		stopHosts(gone...)
+		time.Sleep(5 * time.Minute) // the new server replaces the old one as a voter
+
+		checks := memberChecks(t, at)
+		list, err := imageCommandAt(t, at, imageapi.List, imageapi.Request{})
+		if err != nil || !strings.Contains(list, "notice: ") || strings.Contains(list, "warning") {
+			t.Errorf("image ls = %v and printed %q; want success and only a notice", err, list)
+		}
+		if !strings.HasPrefix(checks, "•") || strings.ContainsAny(checks, "×‼") {
+			t.Errorf("doctor printed %q; want only a notice", checks)
+		}
+		for _, n := range gone {
+			if !strings.Contains(list, n.Name()) || !strings.Contains(checks, n.Name()) {
+				t.Errorf("image ls printed %q and doctor printed %q; want both to list %s", list, checks, n.Name())
+			}
+		}
+
+		for _, c := range []imageapi.Command{imageapi.SetPin, imageapi.Unpin} {
+			out, err := imageCommandAt(t, at, c, imageapi.Request{Images: []string{webStable}})
+			if !errors.Is(err, errDegraded) {
+				t.Errorf("%v = %v and printed %q; want exit code 3", c, err, out)
+			}
+		}
+		if r := testfarm.BlockImage(t, f, webStable); len(r.Failed) != 2 {
+			t.Errorf("block lists %v as failed; want the 2 gone members", r.Failed)
+		}
+	})
+}
+
+// Gone members remain a problem if hosts are expected to be permanent, or if this node may be the partitioned one.
+func TestChurnDoesNotHideFailures(t *testing.T) {
+	testsize.Heavy(t)
+	t.Parallel()
+	for name, c := range map[string]struct {
+		agents      int
+		forgetAfter time.Duration
+	}{
+		"permanent hosts":    {2, 72 * time.Hour},
+		"no member responds": {1, 15 * time.Minute},
+	} {
+		t.Run(name, func(t *testing.T) {
+			testfarm.Test(t, func(t *testing.T) {
+				f := startChurnFarm(t, 1, c.agents, c.forgetAfter)
+				stopHosts(f.Agents()[0])
+
+				if checks := memberChecks(t, f.Nodes[0]); !strings.Contains(checks, "× to members") {
+					t.Errorf("doctor printed %q; want the member check to fail", checks)
+				}
+				out, err := imageCommandAt(t, f.Nodes[0], imageapi.List, imageapi.Request{})
+				if !errors.Is(err, errDegraded) {
+					t.Errorf("image ls = %v and printed %q; want exit code 3", err, out)
+				}
+			})
+		})
+	}
+}
