@@ -2,12 +2,14 @@ package main
 
 import (
 	"errors"
+	"regexp"
 	"strings"
 	"testing"
 	"time"
 
 	"github.com/pullonce/pullonce/internal/admin/doctor"
 	"github.com/pullonce/pullonce/internal/imageapi"
+	"github.com/pullonce/pullonce/test/docpage"
 	"github.com/pullonce/pullonce/test/testfarm"
 	"github.com/pullonce/pullonce/test/testsize"
 )
@@ -128,4 +130,26 @@ func TestChurnDoesNotHideFailures(t *testing.T) {
 			})
 		})
 	}
+}
+
+// The Kubernetes example in docs/rollouts.md must stop the deployment if only servers can preload the image.
+func TestWarmExampleFailsWithoutAgents(t *testing.T) {
+	testsize.Heavy(t)
+	example := docpage.Read(t, "../../docs/rollouts.md").Take("kubectl set image")
+	options := warmOptions{hosts: "all", wait: "95%", pin: true, timeout: time.Minute}
+	if flag := regexp.MustCompile(`--hosts (\S+)`).FindStringSubmatch(example); flag != nil {
+		options.hosts = flag[1]
+	}
+
+	testfarm.Test(t, func(t *testing.T) {
+		f := startChurnFarm(t, 1, 1, 15*time.Minute)
+		a, out := appAt(t, f.Nodes[0])
+		testfarm.NoError(t, a.warm(t.Context(), []string{webStable}, options))
+
+		stopHosts(f.Agents()...)
+		err := a.warm(t.Context(), []string{webStable}, options)
+		if err == nil || !strings.Contains(err.Error(), "fewer than 95% of the hosts can preload") {
+			t.Errorf("warm --hosts %s = %v and printed %q; want too few hosts", options.hosts, err, out)
+		}
+	})
 }
