@@ -84,7 +84,7 @@ func TestGuideProductionStepsIncludeTokenRotation(t *testing.T) {
 	_, production, _ := strings.Cut(string(page), "servers.allowAnyNode=false")
 	production, _, _ = strings.Cut(production, "\n## ")
 
-	for _, step := range []string{"delete secret", "--reuse-values", "catalog restore"} {
+	for _, step := range []string{"delete secret", "--reset-then-reuse-values\n", "catalog restore"} {
 		if !strings.Contains(production, step) {
 			t.Errorf("production instructions in docs/kubernetes.md do not contain %q", step)
 		}

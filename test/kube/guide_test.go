@@ -8,6 +8,10 @@ import (
 	"testing"
 )
 
+// rotateCommand identifies the guide's Helm command that generates new tokens, which is the only upgrade without
+// further flags.
+const rotateCommand = "reuse-values\n"
+
 // guideCommand returns the first command in docs/kubernetes.md that contains text, adapted to the test cluster.
 func guideCommand(t *testing.T, text string) string {
 	t.Helper()

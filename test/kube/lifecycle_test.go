@@ -397,7 +397,7 @@ func (l lifecycle) rotateTokens(t *testing.T) {
 	oldCA := l.run(t, "sh", "-c", printCA)
 
 	l.runFromGuide(t, "delete secret")
-	l.runFromGuide(t, "--reuse-values")
+	l.runFromGuide(t, rotateCommand)
 	// Annotate the pods so that the kubelet reloads their Secrets immediately instead of up to 90 seconds later. Retry,
 	// because kubectl fails if Kubernetes concurrently deletes a pod from a replaced node.
 	eventually(t, "all pods are annotated", func(ctx context.Context) error {
