@@ -13,6 +13,7 @@ x-build: &build
 x-node: &node
   build: *build
   entrypoint: ["p2pd"]
+  attach: false # the nodes' logs would bury the checker's verdict
   networks: [farm]
   depends_on: [hub]
   tmpfs: [/data, /tmp] # the checker expects empty caches at every start

@@ -43,6 +43,8 @@ jobs:
       - uses: actions/checkout@v5
         with: {persist-credentials: false}
       - run: docker compose -f docker-compose.test.yml up --exit-code-from checker
+      - if: failure() # Compose does not show the nodes' output
+        run: docker compose -f docker-compose.test.yml logs
 
   vulnerabilities:
     runs-on: ubuntu-24.04

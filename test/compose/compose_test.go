@@ -6,8 +6,10 @@ package compose
 import (
 	"context"
 	"fmt"
+	"os"
 	"os/exec"
 	"path/filepath"
+	"regexp"
 	"slices"
 	"strings"
 	"testing"
@@ -51,8 +53,12 @@ func TestComposeFarmDownloadsImageOnce(t *testing.T) {
 	}
 
 	out, err := compose("up", "--build", "--exit-code-from", "checker", "--no-color")
-	if err != nil || !strings.Contains(out, "upstream wrote") {
+	if err != nil || !strings.Contains(checkerLines(out), "PASS: ") {
 		t.Fatalf("first docker compose up did not pass the check; checker output:\n%serror: %v", checkerLines(out), err)
+	}
+
+	if found := regexp.MustCompile(`(?m)^node\d-1 +\|.*`).FindString(out); found != "" {
+		t.Errorf("docker compose up printed %q; want no node logs", found)
 	}
 
 	// Check that the existing containers can be started again. With --detach, the farm outlives the checker.
@@ -81,8 +87,37 @@ func TestComposeFarmDownloadsImageOnce(t *testing.T) {
 		t.Errorf("checker succeeded without a farm; want an error:\n%s", out)
 	}
 
+	checkExitedNode(t, compose)
+
 	_, err = compose("down", "--rmi", "local")
 	check(t, err)
+}
+
+// checkExitedNode runs the demo with a node that exits immediately. Compose does not show that node's output, so the
+// checker must identify the node and print a command that shows its log.
+func checkExitedNode(t *testing.T, compose func(...string) (string, error)) {
+	t.Helper()
+	override := filepath.Join(t.TempDir(), "override.yml")
+	check(t, os.WriteFile(override, []byte("services: {node2: {command: [--no-such-flag]}}"), 0o644))
+
+	out, err := compose("--file", override, "up", "--exit-code-from", "checker", "--no-color")
+	if err == nil {
+		t.Fatalf("docker compose up succeeded although node2 exited; want an error:\n%s", out)
+	}
+
+	verdict := checkerLines(out)
+	advice := regexp.MustCompile(`docker compose -f docker-compose.test.yml (logs node2)\n`).FindStringSubmatch(verdict)
+	if advice == nil || !strings.Contains(verdict, "FAIL: node2 ") {
+		t.Fatalf("checker printed:\n%swant a failure and a logs command for only node2", verdict)
+	}
+
+	if strings.Contains(verdict, "deadline exceeded") {
+		t.Errorf("checker printed:\n%swant it to fail before its time limit", verdict)
+	}
+
+	if log, err := compose(strings.Fields(advice[1])...); !strings.Contains(log, "no-such-flag") {
+		t.Errorf("docker compose %s = %q, %v; want the reason why node2 exited", advice[1], log, err)
+	}
 }
 
 // importGoImage imports a substitute for the official Go image, because the test has no internet access. The image

@@ -1,6 +1,6 @@
 // Command checker tests the farm defined in docker-compose.test.yml. It pushes an image to the mock registry and pulls
 // it through all nodes at the same time. The exit code is 0 when every node served the image and the mock registry sent
-// it once.
+// it once. The output ends with a verdict that starts with PASS or FAIL.
 package main
 
 import (
@@ -12,6 +12,7 @@ import (
 	"os"
 	"os/signal"
 	"strings"
+	"sync"
 	"syscall"
 	"time"
 
@@ -52,13 +53,37 @@ func run(ctx context.Context, args []string, stdout, stderr io.Writer) int {
 		return 2
 	}
 
-	ctx, cancel := context.WithTimeout(ctx, o.within)
-	defer cancel()
-	if err := check(ctx, o, stdout); err != nil {
-		_, _ = fmt.Fprintln(stderr, "checker:", err)
+	limited, cancel := context.WithTimeout(ctx, o.within)
+	var watchdog sync.WaitGroup
+	watchdog.Go(func() {
+		waitNodeFailure(limited, o.nodes)
+		cancel()
+	})
+	err = check(limited, o, stdout)
+	cancel()
+	watchdog.Wait()
+
+	if err != nil {
+		// Identify the failed nodes even if Compose is stopping the checker.
+		down := unresponsive(context.WithoutCancel(ctx), o.nodes, requestTimeout)
+		_, _ = fmt.Fprint(stdout, failureText(err, down))
 		return 1
 	}
+
+	_, _ = fmt.Fprintf(stdout, "PASS: %d nodes served the image, and the registry sent each layer only once.\n",
+		len(o.nodes))
 	return 0
+}
+
+// failureText returns the verdict for a failed check. Compose does not show the nodes' output, so the verdict
+// identifies the nodes that are down and includes the command that prints their logs.
+func failureText(err error, down []string) string {
+	const logs = "docker compose -f docker-compose.test.yml logs"
+	if len(down) == 0 {
+		return fmt.Sprintf("FAIL: %v\nTo see the logs, run: %s\n", err, logs)
+	}
+	return fmt.Sprintf("%v\nFAIL: %s exited or did not respond.\nTo see why, run: %s %s\n",
+		err, strings.Join(down, ", "), logs, strings.Join(down, " "))
 }
 
 func parse(args []string, stderr io.Writer) (options, error) {
