@@ -10,7 +10,7 @@
     state: directory
     owner: root
     group: p2pd
-    mode: "0750"
+    mode: "2750" # the package sets this mode whenever p2pd starts
 
 # p2pd reloads credentials when their file changes, so it does not need a restart.
 - name: Write the secret files
