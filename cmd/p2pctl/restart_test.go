@@ -133,6 +133,7 @@ func TestSetupUndoFollowsDockerState(t *testing.T) {
 		"deleted":            {config: "{}", active: url, wantCalls: "reload"},
 		"deleted with bug":   {version: "29.1.3", config: "{}", active: url, wantCalls: "restart"},
 		"deleted and loaded": {config: "{}"},
+		"deleted, starting":  {state: "activating", config: "{}", active: url, wantCalls: "reload"},
 		"deleted, reload fails": {
 			config: `{"ignored": 1}`, active: url, wantCalls: "reload", wantErr: "the mirror was not removed",
 		},
@@ -180,6 +181,22 @@ func TestSetupUndoFollowsDockerState(t *testing.T) {
 				t.Errorf("daemon.json = %q; want it unchanged: %q", got, c.config)
 			}
 		})
+	}
+}
+
+// A query would start a stopped Docker through its socket, along with any containers that have a restart policy.
+func TestProxyUndoDoesNotQueryStoppedDocker(t *testing.T) {
+	e := mockDocker(t, "28.5.2", "")
+	if err := os.WriteFile(filepath.Join(e.Dir, "state"), []byte("inactive"), 0o644); err != nil {
+		t.Fatal(err)
+	}
+
+	if _, err := e.PlanProxyUndo(t.Context()); err != nil {
+		t.Fatal(err)
+	}
+
+	if _, err := os.Stat(filepath.Join(e.Dir, "queried")); err == nil {
+		t.Error("PlanProxyUndo queried a stopped Docker; want no query")
 	}
 }
 

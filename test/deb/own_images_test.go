@@ -34,11 +34,11 @@ func TestOwnImagesGuide(t *testing.T) {
 
 	runSteps(t, f.hosts, []step{
 		{"stopped node", func(*testing.T) {
-			const typo = "p2pctl setup --registry regsitry.example.com"
+			const typo = "p2pctl setup --registry registry.exmpl.com"
 			first.run("cp /etc/p2pd/p2pd.yaml /root")
 			first.mustExit(4, add, "p2pd is not running")
-			first.mustExit(0, typo, "cannot resolve regsitry.example.com", "when p2pd starts")
-			first.run("! systemctl is-active p2pd && grep regsitry /etc/p2pd/p2pd.yaml && cp /root/p2pd.yaml /etc/p2pd")
+			first.mustExit(0, typo, "cannot resolve registry.exmpl.com", "when p2pd starts")
+			first.run("! systemctl is-active p2pd && grep exmpl /etc/p2pd/p2pd.yaml && cp /root/p2pd.yaml /etc/p2pd")
 		}},
 		{"join lists unmirrored registry", f.testJoinListsUnmirrored},
 		{"dry run and missing consent change nothing", func(*testing.T) {
@@ -227,7 +227,8 @@ func TestContainerdCachesPrivateImagesWithOwnCA(t *testing.T) {
 			h := e.host
 			e.addWithOwnCA(t, name)
 			h.run("cp -r /etc/docker/certs.d /etc/containerd && rm -r /etc/docker")
-			h.run("sed -i 's|^upstreams: {|&" + name + ": {ca_file: /etc/p2pd/" + name + ".crt}, |' /etc/p2pd/p2pd.yaml")
+			h.run(fmt.Sprintf("sed -i 's|^upstreams: {|&%s: {ca_file: /etc/p2pd/%[1]s.crt}, |' /etc/p2pd/p2pd.yaml",
+				name))
 			h.run("p2pctl setup containerd --reload-timeout 3m --registry " + name)
 
 			cached := e.addPrivate(t, name)

@@ -13,6 +13,8 @@ import (
 	"strings"
 
 	"github.com/BurntSushi/toml"
+
+	"github.com/pullonce/pullonce/internal/oci"
 )
 
 const emptyContainerdConfig = "version = 2" // equivalent to a missing config.toml
@@ -176,18 +178,21 @@ func undoContainerd(e Engine, r record) ([]Change, error) {
 	return append(changes, config...), err
 }
 
-// withoutDockerFiles omits the hosts.toml files in Docker's directory while daemon.json may list the node. config_path
-// can include that directory, and Docker would not verify Docker Hub's certificate without its file (see hubFile).
+// withoutDockerFiles omits the hosts.toml files that containerd shares with Docker and that Docker still needs. If
+// setup has configured Docker, undoing that setup removes them. Otherwise, only Docker Hub's file is kept, as long as
+// daemon.json may list the node: without it, Docker would not verify Docker Hub's certificate (see hubFile).
 func (r record) withoutDockerFiles(containerd Engine, paths []string) []string {
 	dockerDir := filepath.Join(filepath.Dir(containerd.Dir), "docker")
-	if changes, err := r.undoDaemonFile(dockerDir); err == nil && len(changes) == 0 {
-		return paths
-	}
+	isSetUp := exists(filepath.Join(dockerDir, recordFile))
+	changes, err := r.undoDaemonFile(dockerDir)
+	mayListNode := err != nil || len(changes) > 0
 
 	return slices.DeleteFunc(paths, func(path string) bool {
+		registry := filepath.Base(filepath.Dir(path))
 		own, _ := os.Stat(path)
-		dockers, _ := os.Stat(filepath.Join(dockerDir, "certs.d", filepath.Base(filepath.Dir(path)), hostsFile))
-		return os.SameFile(own, dockers) // false if either file is missing
+		dockers, _ := os.Stat(filepath.Join(dockerDir, "certs.d", registry, hostsFile))
+		isNeeded := isSetUp || (mayListNode && registry == oci.DockerHub)
+		return isNeeded && os.SameFile(own, dockers) // false if either file is missing
 	})
 }
 

@@ -438,7 +438,10 @@ func (e Engine) PlanProxyUndo(ctx context.Context) (plan ProxyPlan, err error) {
 	}
 	plan.Changes = slices.DeleteFunc(plan.Changes, func(c Change) bool { return c.Before == c.After })
 
-	info, _ := queryDocker(ctx, e) // on error, Effects is approximate and hosts.toml files are not restored
+	var info dockerInfo // if this stays empty, Effects is approximate and hosts.toml files are not restored
+	if !e.isDockerStopped(ctx) {
+		info, _ = queryDocker(ctx, e)
+	}
 	if plan.RestartsDocker = UsesProxy() || info.HTTPSProxy == proxyURL; plan.RestartsDocker {
 		plan.Effects = info.restartEffects()
 	}

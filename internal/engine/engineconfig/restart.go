@@ -57,12 +57,11 @@ func (e Engine) PlanUndoRestart(ctx context.Context, changes []Change) (Engine, 
 		return e, Restart{}, nil
 	}
 
-	state := unitState(ctx, dockerUnit)
-	if isStopped(state) && !e.hasDockerProcess() {
+	if e.isDockerStopped(ctx) {
 		e.Reload = ""
 		e.beforeUndo = nil
 	}
-	if isStopped(state) || state == "" { // systemd does not run dockerd, so it cannot restart it
+	if !isDockerServiceRunning(ctx) { // systemd does not run dockerd, so it cannot restart it
 		return e, Restart{}, nil
 	}
 
@@ -70,6 +69,19 @@ func (e Engine) PlanUndoRestart(ctx context.Context, changes []Change) (Engine, 
 		return e.withRestart(ctx, info)
 	}
 	return e, Restart{}, nil
+}
+
+// isDockerServiceRunning reports whether docker.service is running or starting. A masked unit has no state, but may
+// still be active.
+func isDockerServiceRunning(ctx context.Context) bool {
+	state := unitState(ctx, dockerUnit)
+	return (state != "" && !isStopped(state)) || isActive(ctx, dockerUnit)
+}
+
+// isDockerStopped reports whether dockerd is known not to be running. A query would then start it through
+// docker.socket.
+func (e Engine) isDockerStopped(ctx context.Context) bool {
+	return isStopped(unitState(ctx, dockerUnit)) && !e.hasDockerProcess()
 }
 
 // hasDockerProcess reports whether the process in dockerd's PID file exists. It detects a dockerd that was started
@@ -89,7 +101,7 @@ func (e Engine) WithDockerReload(ctx context.Context, changes []Change) ([]Chang
 	}
 
 	r, _, err := e.readRecord()
-	if err != nil || len(r.Mirrors) == 0 || !isActive(ctx, dockerUnit) { // a query would start a stopped Docker
+	if err != nil || len(r.Mirrors) == 0 || !isDockerServiceRunning(ctx) { // a query would start a stopped Docker
 		return changes, err
 	}
 

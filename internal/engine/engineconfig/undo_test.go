@@ -122,6 +122,37 @@ func TestUndoContainerdKeepsDockerHostsFiles(t *testing.T) {
 	}
 }
 
+// If setup configured Docker, a running daemon may use the node even though daemon.json no longer lists it. If the
+// operator configured Docker manually, nothing else would remove the files for the other registries.
+func TestUndoContainerdDependsOnDockerSetup(t *testing.T) {
+	for _, c := range []struct {
+		isSetUp      bool
+		daemon, want string
+	}{
+		{true, "{}", "docker.io ghcr.io registry-1.docker.io"},
+		{false, `{"registry-mirrors": ["http://127.0.0.1:5000"]}`, "docker.io"},
+	} {
+		etc := t.TempDir()
+		docker, _ := engineWith(t, "docker", "unused", "")
+		docker.Dir = filepath.Join(etc, "docker")
+		containerd, _ := engineWith(t, "containerd", "unused", "")
+		containerd.Dir = filepath.Join(etc, "containerd")
+		editFile(t, filepath.Join(containerd.Dir, "config.toml"), "",
+			fmt.Sprintf("[plugins.cri.registry]\nconfig_path = %q\n", dockerHostsDir(docker)))
+
+		if c.isSetUp {
+			apply(t, docker, mirror)
+		}
+		apply(t, containerd, mirror)
+		must(t, os.WriteFile(filepath.Join(docker.Dir, daemonFile), []byte(c.daemon), 0o644))
+		undo(t, containerd)
+
+		if got := mirroredRegistries(docker); got != c.want {
+			t.Errorf("registries left with daemon.json %s = %q; want %q", c.daemon, got, c.want)
+		}
+	}
+}
+
 func TestSetupRecognizesLoopbackAliases(t *testing.T) {
 	m := Mirror{Address: mirror.Address, Upstreams: []string{"docker.io"}}
 	for address, want := range map[string]error{
