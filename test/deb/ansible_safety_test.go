@@ -143,6 +143,18 @@ func TestAnsibleProtectsHostsInUse(t *testing.T) {
 
 			agent.mustPrint("stat -c '%U:%G %a' /etc/p2pd/credentials/docker-hub", "root:p2pd 640")
 			server.until("2 of 2 hosts ready", "p2pctl warm team/private:1 --wait 100%")
+
+			// The node reads some secrets only at startup, so it must restart if, and only if, a file changes.
+			for _, isChanged := range []bool{false, true} {
+				if isChanged {
+					agent.run("echo outdated >/etc/p2pd/credentials/docker-hub")
+				}
+				before := agent.pid()
+				control.run(t, upgrade+proxyOn+onAgent)
+				if restarted := agent.pid() != before; restarted != isChanged {
+					t.Errorf("p2pd restarted = %t; want %t", restarted, isChanged)
+				}
+			}
 		}},
 		{"check mode reports upgrade", func(t *testing.T) {
 			out := control.run(t, "mkdir next; cp "+packages+"/pullonce_2_*.deb next; "+

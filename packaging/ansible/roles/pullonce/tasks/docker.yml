@@ -1,7 +1,7 @@
 # Runs the setup command for Docker with the flags in pullonce_docker_flags. If the command would restart Docker, it
 # runs on one host at a time, and requires pullonce_allow_docker_restart unless Docker is unused.
 #
-# Without pipelining, a command inherits Ansible's terminal, and p2pctl would wait at its prompt. Every setup task
+# Without pipelining, a command inherits Ansible's terminal, and setup would wait at its prompt. Every setup task
 # therefore sets stdin. The value must not be empty, or Ansible ignores it.
 - name: Check whether the change restarts Docker
   ansible.builtin.command:

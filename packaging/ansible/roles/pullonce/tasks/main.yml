@@ -104,7 +104,9 @@
   ansible.builtin.systemd_service:
     name: p2pd
     enabled: true
-    state: "{{ 'restarted' if pullonce_config_file is changed or pullonce_token_file is changed else 'started' }}"
+    state: >-
+      {{ 'restarted' if pullonce_config_file is changed or pullonce_token_file is changed
+         or pullonce_secrets | default({}) is changed else 'started' }}
 
 - name: Wait for the node
   ansible.builtin.import_tasks: ready.yml

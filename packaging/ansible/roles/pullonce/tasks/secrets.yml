@@ -12,7 +12,7 @@
     group: p2pd
     mode: "2750" # the package sets this mode whenever p2pd starts
 
-# p2pd reloads credentials when their file changes, so it does not need a restart.
+# A change restarts p2pd, because it reads some secrets, such as admin.token_file, only at startup.
 - name: Write the secret files
   ansible.builtin.copy:
     content: "{{ pullonce_secret_files[item] }}"
@@ -21,5 +21,6 @@
     group: p2pd
     mode: "0640"
   loop: "{{ pullonce_secret_files | list }}"
+  register: pullonce_secrets
   diff: false
   no_log: true
