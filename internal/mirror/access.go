@@ -139,7 +139,7 @@ func (a *accessControl) decide(ctx context.Context, caller auth.Caller, k cacheK
 	}
 
 	if !a.hasPermission(caller, k.repo) { // a cached permission implies a private repository
-		e, err = a.lookUpOpen(ctx, k)
+		e, err = a.lookUpOpen(ctx, caller, k)
 		if k.kind == tracker.ResolveTag && credentialMayHelp(e.staleCause) && hasUpstreamCredentials(caller) {
 			return a.refreshWithCredentials(ctx, caller, k, e)
 		}
@@ -167,16 +167,18 @@ func (a *accessControl) decide(ctx context.Context, caller auth.Caller, k cacheK
 
 // lookUpOpen looks up k without credentials.
 //
-// Some engines request every layer even after access to the repository was denied. lookUpOpen therefore caches the
-// denial and rejects requests for unknown layers without contacting the upstream.
+// Some engines request every manifest and layer even after access to the repository was denied. lookUpOpen therefore
+// caches the denial and rejects requests for unknown digests without contacting the upstream. For manifests, it does so
+// only if the caller has no credentials, because a public manifest that appears private would grant a permission (P6).
 //
 // The cached denial is ignored if this node has served public or shared content from the repository. An engine that
 // received its manifest from this node might not fall back to the upstream, so rejecting a layer could fail the pull.
 // This logic cannot move to the servers, because they do not know what this node has served.
-func (a *accessControl) lookUpOpen(ctx context.Context, k cacheKey) (entry, error) {
+func (a *accessControl) lookUpOpen(ctx context.Context, caller auth.Caller, k cacheKey) (entry, error) {
 	rejectErr, wasDenied := a.denied.Get(k.repo)
 	_, servedOpen := a.servedOpen.Get(k.repo)
-	if k.kind == tracker.StatBlob && wasDenied && !servedOpen {
+	isCovered := k.kind == tracker.StatBlob || (k.kind == tracker.GetManifest && !hasUpstreamCredentials(caller))
+	if isCovered && wasDenied && !servedOpen {
 		if _, isKnown := a.names.latest(ctx, k, withoutCredentials); !isKnown {
 			return entry{}, rejectErr
 		}

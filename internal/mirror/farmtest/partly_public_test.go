@@ -105,3 +105,24 @@ func TestDenialIsCachedForEachTag(t *testing.T) {
 		}
 	})
 }
+
+// Docker 29 requests each manifest of a private image anonymously before it uses its token. These requests must not
+// reach the upstream. A request with a token still gets an anonymous lookup, which prevents the token from gaining a
+// permission by reading a public manifest (P6).
+func TestDenialCoversAnonymousManifestDigests(t *testing.T) {
+	inMirrorFarm(t, func(m mirrorFarm) {
+		r, _ := m.putSpreadImage(1)
+		byDigest := "manifests/" + r.manifest.Digest.String()
+		m.Want(http.StatusUnauthorized, "", testfarm.MirrorTag, m.Agent)
+		m.Hub.Reset()
+
+		m.Want(http.StatusUnauthorized, "", byDigest, m.Agent)
+		if got := m.Hub.Stats().Challenges; got != 0 {
+			m.T.Errorf("anonymous request for the digest caused %d rejected upstream requests; want 0", got)
+		}
+
+		m.Hub.SetPublic(testfarm.SecretRepo)
+		m.Want(http.StatusOK, "bob", byDigest, m.Agent)
+		m.Want(http.StatusOK, "", byDigest, m.Agent) // fails if the manifest was recorded as private
+	})
+}
