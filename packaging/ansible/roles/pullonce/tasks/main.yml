@@ -54,7 +54,7 @@
       changed_when: true
 
     - name: Skip the remaining tasks
-      ansible.builtin.meta: end_role
+      ansible.builtin.meta: end_host # end_role would fail to load before ansible-core 2.18
 
 - name: Write the token
   ansible.builtin.import_tasks: token.yml
