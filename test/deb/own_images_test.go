@@ -145,10 +145,7 @@ func (f *proxyFarm) testGuideCheck(t *testing.T, commands, sample string) {
 
 	for _, h := range f.hosts {
 		h.run(inHome(commands))
-		h.run("docker rmi " + u.name)
-		h.mustDenyUnauthorized(u)
 	}
-	u.checkDownloads(t, 1)
 
 	fromFarm := regexp.MustCompile(`(?m) ok .* 0 B +` + regexp.QuoteMeta(u.name) + `$`)
 	last := f.hosts[len(f.hosts)-1]
@@ -158,6 +155,13 @@ func (f *proxyFarm) testGuideCheck(t *testing.T, commands, sample string) {
 			t.Errorf("list of pulls does not match %s:\n%s", fromFarm, out)
 		}
 	}
+
+	// These requests come last, because a node may count them as part of an authorized pull that has just finished.
+	for _, h := range f.hosts {
+		h.run("docker rmi " + u.name)
+		h.mustDenyUnauthorized(u)
+	}
+	u.checkDownloads(t, 1)
 }
 
 // testGuideCA adds a second registry, whose CA only Docker trusts at first, to a host that already uses the proxy.
