@@ -128,7 +128,12 @@ func TestRPCRejectsInvalidRepository(t *testing.T) {
 			q := registration(agent, d)
 			q.Upstream = repo.Upstream
 			q.Repository = repo.Path
-			if _, err := register(t.Context(), t, target, q).Recv(); grpcstatus.Code(err) != codes.InvalidArgument {
+			first, err := register(t.Context(), t, target, q).Recv()
+			isUnlisted := repo.Upstream == "internal.example" // an honest peer may already have added this upstream
+			if isUnlisted && !first.GetDeclined() {
+				t.Errorf("Register(%v) = %v, %v; want it declined", repo, first, err)
+			}
+			if !isUnlisted && grpcstatus.Code(err) != codes.InvalidArgument {
 				t.Errorf("Register(%v) = %v; want InvalidArgument", repo, err)
 			}
 
