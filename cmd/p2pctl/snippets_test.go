@@ -74,8 +74,8 @@ func testUpstreamSnippets(t *testing.T) {
 
 		t.Run("unreachable upstream/"+name, func(t *testing.T) {
 			unreachable, err := e.CheckUpstreams(t.Context(), m, false)
-			if err != nil || len(unreachable) != len(m.Upstreams) {
-				t.Fatalf("CheckUpstreams() = %v, %v; want all of %v to be reported as unreachable",
+			if err != nil || len(unreachable) != len(m.Upstreams)+1 {
+				t.Fatalf("CheckUpstreams() = %v, %v; want %v and registry-1.docker.io to be reported as unreachable",
 					unreachable, err, m.Upstreams)
 			}
 
