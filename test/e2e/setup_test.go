@@ -265,8 +265,16 @@ func TestDoctorFindsClosedPorts(t *testing.T) {
 	other := newShell(t, w, hosts[1], "containers")
 
 	const doctor = `p2pctl doctor --image "" || echo exit $?`
-	s.until(doctor, "^‼ engine", "^√ to members", "^√ from members", "^√ gossip", "^√ clocks", "^√ internet",
-		"^exit 3$")
+	healthy := []string{"^√ to members", "^√ from members", "^√ gossip", "^√ clocks", "^√ internet"}
+
+	// A missing engine causes a warning, unless the tests themselves run in a container.
+	engine := []string{"^‼ engine", "^exit 3$"}
+	for _, marker := range []string{"/.dockerenv", "/run/.containerenv"} {
+		if _, err := os.Stat(marker); err == nil {
+			engine = []string{"^• engine", "^exit 0$"}
+		}
+	}
+	s.until(`p2pctl doctor --image "" && echo exit 0 || echo exit $?`, append(healthy, engine...)...)
 
 	s.run("PATH=$REAL; iptables -A INPUT -p udp --dport 5946 -j DROP; " +
 		"iptables -A INPUT ! -i lo -p tcp --dport 5947 -j DROP")
