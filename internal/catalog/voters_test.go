@@ -3,9 +3,12 @@ package catalog
 import (
 	"errors"
 	"fmt"
+	"path/filepath"
 	"slices"
 	"testing"
 	"time"
+
+	"github.com/hashicorp/raft"
 
 	"github.com/pullonce/pullonce/internal/farm/member"
 	"github.com/pullonce/pullonce/internal/oci"
@@ -323,4 +326,47 @@ func TestVotersIgnoreForgedGossip(t *testing.T) {
 			}
 		}
 	})
+}
+
+// If a follower's log is up to date but Raft has missed a configuration entry, the leader sends the configuration
+// again. The test simulates the missed entry by replacing it with a no-op in the follower's log.
+func TestVotersReapplyMissedConfiguration(t *testing.T) {
+	withNetwork(t, 1, func(t *testing.T, n *fakeNetwork) {
+		all := n.startServers(3)
+		leader := all[0]
+		follower := all[1]
+		leader.fill()
+		configuration := func(f *fakeNode) string { return configurationOf(f.catalog.local.current().wireServers()) }
+		want := configuration(leader)
+
+		follower.crash()
+		eraseLastConfiguration(t, follower)
+		follower.start()
+		n.waitFor(time.Second, "the follower's replica to start", func() bool {
+			return follower.catalog.local.current() != nil
+		})
+		if got := configuration(follower); got == want {
+			t.Fatalf("follower's configuration after erasing the entry = %q; want an earlier configuration", got)
+		}
+
+		n.waitFor(time.Minute, "the follower to have the leader's configuration", func() bool {
+			return configuration(follower) == want
+		})
+	})
+}
+
+// eraseLastConfiguration replaces the last configuration entry in a stopped server's log with a no-op.
+func eraseLastConfiguration(t *testing.T, f *fakeNode) {
+	t.Helper()
+	store := openTestLog(t, filepath.Join(f.dir(), logFile))
+	index, err := store.LastIndex()
+	must(t, err)
+
+	var entry raft.Log
+	for ; entry.Type != raft.LogConfiguration; index-- {
+		must(t, store.GetLog(index, &entry))
+	}
+
+	must(t, store.StoreLog(&raft.Log{Index: entry.Index, Term: entry.Term, Type: raft.LogNoop}))
+	must(t, store.Close())
 }
