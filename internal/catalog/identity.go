@@ -1,7 +1,6 @@
 package catalog
 
 import (
-	"bytes"
 	"crypto/rand"
 	"encoding/hex"
 	"encoding/json"
@@ -26,7 +25,7 @@ type identity struct {
 	// operator replaces it.
 	Written bool `json:"written,omitempty"`
 	// Checksum covers Raft, Catalog and Written. It must not be extended to cover new fields, because all releases must
-	// compute the same value. It is empty in files written by older releases.
+	// compute the same value.
 	Checksum string `json:"checksum,omitempty"`
 
 	// damage is set if a replica exists but its identity file is missing or corrupt. In that case the Raft field is
@@ -82,18 +81,13 @@ func readIdentity(path string) (id identity, err error) {
 		return id, err
 	}
 
-	switch {
-	case id.Checksum == id.checksum():
-		return id, nil
-	case id.Checksum != "":
-		return id, errors.New("checksum mismatch")
-	case id.Raft == "":
-		return id, errors.New("the replica ID is missing")
+	if id.Checksum == "" {
+		return id, errors.New("checksum missing")
 	}
-
-	strict := json.NewDecoder(bytes.NewReader(raw))
-	strict.DisallowUnknownFields() // without a checksum, an unknown key indicates corruption
-	return id, strict.Decode(&identity{})
+	if id.Checksum != id.checksum() {
+		return id, errors.New("checksum mismatch")
+	}
+	return id, nil
 }
 
 // save atomically replaces the identity file in dir. Tests set sync to false for a plain write without fsync.

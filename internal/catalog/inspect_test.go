@@ -2,11 +2,14 @@ package catalog
 
 import (
 	"bytes"
+	"encoding/json"
 	"errors"
+	"fmt"
 	"io/fs"
 	"log/slog"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"syscall"
 	"testing"
@@ -38,24 +41,50 @@ func TestDecodeEntryDetectsBitFlips(t *testing.T) {
 	}
 }
 
-// Log entries written by older releases (without a checksum) and newer releases (with unknown fields) are
-// readable (P8).
-func TestDecodeEntrySupportsOlderAndNewerReleases(t *testing.T) {
+// Log entries written by newer releases are readable, even if they have unknown fields (P8).
+func TestDecodeEntrySupportsNewerReleases(t *testing.T) {
 	if string(logBucket) != "log.2" || string(stableBucket) != "stable.1" {
 		t.Error("a bbolt bucket was renamed; want log.2 and stable.1, or older releases will see an empty log")
 	}
 
-	older, err := proto.Marshal(&catalogpb.LogEntry{Term: 3, Data: []byte(secret)})
+	known, err := proto.Marshal(&catalogpb.LogEntry{Term: 3, Data: []byte(secret)})
 	must(t, err)
-	withNewField := append(bytes.Clone(older), 15<<3, 1)
+	withNewField := append(bytes.Clone(known), 15<<3, 1)
 	checksum, err := proto.Marshal(&catalogpb.LogEntry{Checksum: new(entryChecksum(7, withNewField))})
 	must(t, err)
 
-	for _, raw := range [][]byte{older, append(checksum, withNewField...)} {
-		if entry, err := decodeEntry(7, raw); err != nil || string(entry.Data) != secret {
-			t.Errorf("decodeEntry(%x) = %+v, %v; want an entry with data %q", raw, entry, err, secret)
-		}
+	raw := slices.Concat(checksum, withNewField)
+	if entry, err := decodeEntry(7, raw); err != nil || string(entry.Data) != secret {
+		t.Errorf("decodeEntry(%x) = %+v, %v; want an entry with data %q", raw, entry, err, secret)
 	}
+}
+
+// A server does not start a replica whose log has an entry without a checksum. It reports the damage and leaves the log
+// unchanged.
+func TestLogEntryWithoutChecksumIsDamage(t *testing.T) {
+	withNetwork(t, 1, func(t *testing.T, n *fakeNetwork) {
+		a := n.startServers(1)[0]
+		a.fill()
+		last := indexKey(a.catalog.local.current().raft.LastIndex())
+		a.crash()
+
+		path := filepath.Join(a.dir(), logFile)
+		store := openTestLog(t, path)
+		must(t, store.update(func(tx *bolt.Tx) error {
+			bucket := tx.Bucket(logBucket)
+			return bucket.Put(last, bytes.Clone(bucket.Get(last)[checksumFieldSize:]))
+		}))
+		must(t, store.Close())
+		before, err := os.ReadFile(path)
+		must(t, err)
+
+		a.start()
+		time.Sleep(time.Minute)
+		a.checkProblem("raft.db is damaged", "checksum missing", "catalog restore")
+		if after, err := os.ReadFile(path); err != nil || !bytes.Equal(after, before) {
+			t.Errorf("the server changed or removed %s (read error: %v); want the file unchanged", logFile, err)
+		}
+	})
 }
 
 func TestOSErrorsAreNotTreatedAsCorruption(t *testing.T) {
@@ -154,14 +183,39 @@ func TestJoinCreatesLogBeforeSavingIdentity(t *testing.T) {
 	}
 }
 
-// If an identity file has no checksum, an unknown key is treated as corruption.
-func TestIdentityFileWithoutChecksumRejectsUnknownKeys(t *testing.T) {
+// A server does not start a replica whose identity file has no checksum. It reports the damage, and Restore recovers
+// all data.
+func TestIdentityFileWithoutChecksumIsDamage(t *testing.T) {
+	withNetwork(t, 1, func(t *testing.T, n *fakeNetwork) {
+		a := n.startServers(1)[0]
+		a.fill()
+		id := a.catalog.local.identity()
+		a.crash()
+
+		id.Checksum = ""
+		raw, err := json.Marshal(id)
+		must(t, err)
+		must(t, os.WriteFile(filepath.Join(a.dir(), identityFile), raw, 0o600))
+
+		a.start()
+		time.Sleep(time.Minute)
+		a.checkProblem("catalog.json is damaged", "checksum missing", "catalog restore")
+
+		a.mustRestore(RestoreOptions{})
+		n.checkFilled(a)
+	})
+}
+
+// The identity file of a newer release is readable, even if it has unknown keys (P8).
+func TestIdentityFileSupportsNewerReleases(t *testing.T) {
+	want := identity{Raft: "a", Catalog: "c"}
+	want.Checksum = want.checksum()
 	path := filepath.Join(t.TempDir(), identityFile)
-	for text, want := range map[string]bool{`{"raft":"a","catalog":"c"}`: true, `{"raft":"a","catalof":"c"}`: false} {
-		must(t, os.WriteFile(path, []byte(text), 0o600))
-		if _, err := readIdentity(path); (err == nil) != want {
-			t.Errorf("readIdentity(%s) = %v; want success: %v", text, err, want)
-		}
+	raw := fmt.Appendf(nil, `{"raft":"a","catalog":"c","added":1,"checksum":%q}`, want.Checksum)
+	must(t, os.WriteFile(path, raw, 0o600))
+
+	if got, err := readIdentity(path); err != nil || got != want {
+		t.Errorf("readIdentity(%s) = %+v, %v; want %+v", raw, got, err, want)
 	}
 }
 

@@ -235,17 +235,17 @@ func encodeEntry(l *raft.Log) ([]byte, error) {
 	return append(checksum, rest...), err
 }
 
-// decodeEntry verifies and decodes a LogEntry, or returns errBadEntry. Entries from older releases have no checksum, so
-// they are considered corrupt if they contain unknown fields.
+// decodeEntry verifies and decodes a LogEntry, or returns errBadEntry. It ignores unknown fields, which a newer
+// release may have added.
 func decodeEntry(index uint64, raw []byte) (*raft.Log, error) {
 	var e catalogpb.LogEntry
 	if len(raw) == 0 || proto.Unmarshal(raw, &e) != nil {
 		return nil, fmt.Errorf("%w %d: unreadable", errBadEntry, index)
 	}
-	if e.Checksum == nil && len(e.ProtoReflect().GetUnknown()) > 0 {
-		return nil, fmt.Errorf("%w %d: unknown field", errBadEntry, index)
+	if e.Checksum == nil {
+		return nil, fmt.Errorf("%w %d: checksum missing", errBadEntry, index)
 	}
-	if e.Checksum != nil && e.GetChecksum() != entryChecksum(index, raw[checksumFieldSize:]) {
+	if e.GetChecksum() != entryChecksum(index, raw[checksumFieldSize:]) {
 		return nil, fmt.Errorf("%w %d: checksum mismatch", errBadEntry, index)
 	}
 

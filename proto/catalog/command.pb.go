@@ -1565,7 +1565,7 @@ type LogEntry struct {
 	Type       uint32                 `protobuf:"varint,2,opt,name=type,proto3" json:"type,omitempty"` // raft.LogType
 	Data       []byte                 `protobuf:"bytes,3,opt,name=data,proto3" json:"data,omitempty"`
 	Extensions []byte                 `protobuf:"bytes,4,opt,name=extensions,proto3" json:"extensions,omitempty"`
-	// CRC-32 (IEEE) of the key and all bytes after this field, which is written first. Older versions omit it.
+	// CRC-32 (IEEE) of the key and all bytes after this field, which is written first.
 	Checksum      *uint32 `protobuf:"fixed32,5,opt,name=checksum,proto3,oneof" json:"checksum,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
