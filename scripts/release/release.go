@@ -94,7 +94,7 @@ func (r *release) writePrograms(ctx context.Context, system, arch string) error 
 	}
 
 	files = append(files, licenses...)
-	return r.write(fmt.Sprintf("pullonce_%s_%s_%s.tar.gz", r.packageVersion, system, arch),
+	return r.write(fmt.Sprintf("pullonce_%s_%s_%s.tar.gz", r.fileVersion(), system, arch),
 		compress(archive(files, r.date)))
 }
 
@@ -136,8 +136,9 @@ func (r *release) packages(ctx context.Context, arch string, formats ...string) 
 		"BIN=" + programs, "MANUALS=" + r.work, "PACKAGE_VERSION=" + r.packageVersion, "PACKAGE_ARCH=" + arch,
 	}
 	for _, format := range formats {
+		target := filepath.Join(r.out, r.packageFile(arch, format))
 		err := command(ctx, env, "go", "tool", "-modfile=tools/nfpm/go.mod", "nfpm", "package",
-			"--config", "packaging/nfpm.yaml", "--packager", format, "--target", r.out+"/")
+			"--config", "packaging/nfpm.yaml", "--packager", format, "--target", target)
 		if err != nil {
 			return err
 		}
@@ -145,6 +146,22 @@ func (r *release) packages(ctx context.Context, arch string, formats ...string) 
 	}
 
 	return nil
+}
+
+// fileVersion returns the package version as it appears in file names. GitHub replaces "~" in the name of a release
+// file, and some web servers decode "+" in a URL as a space.
+func (r *release) fileVersion() string {
+	return strings.NewReplacer("~", "-", "+", "-").Replace(r.packageVersion)
+}
+
+// packageFile returns the file name of a package, following the conventions of its format.
+func (r *release) packageFile(arch, format string) string {
+	if format == "deb" {
+		return fmt.Sprintf("pullonce_%s_%s.deb", r.fileVersion(), arch)
+	}
+
+	rpmArch := map[string]string{"amd64": "x86_64", "arm64": "aarch64"}[arch]
+	return fmt.Sprintf("pullonce-%s-1.%s.rpm", r.fileVersion(), rpmArch)
 }
 
 // writeChecksums writes SHA256SUMS for the files in the output directory, in sha256sum format.

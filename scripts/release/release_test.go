@@ -53,6 +53,20 @@ func TestParseImageNameAddsDefaultRegistry(t *testing.T) {
 	}
 }
 
+func TestPackageFileAvoidsSpecialCharacters(t *testing.T) {
+	for _, c := range []struct{ version, arch, format, want string }{
+		{"1.2.0", "amd64", "deb", "pullonce_1.2.0_amd64.deb"},
+		{"1.2.0~rc1", "arm64", "deb", "pullonce_1.2.0-rc1_arm64.deb"},
+		{"1.2.0~rc1", "amd64", "rpm", "pullonce-1.2.0-rc1-1.x86_64.rpm"},
+		{"1.2.0+3.gabcdef0", "arm64", "rpm", "pullonce-1.2.0-3.gabcdef0-1.aarch64.rpm"},
+	} {
+		r := release{packageVersion: c.version}
+		if got := r.packageFile(c.arch, c.format); got != c.want {
+			t.Errorf("packageFile(%s, %s) for version %s = %s; want %s", c.arch, c.format, c.version, got, c.want)
+		}
+	}
+}
+
 func TestChartVersionMustMatchReleaseTag(t *testing.T) {
 	c := chart{Version: "1.2.0", AppVersion: "1.2.0"}
 	for version, want := range map[string]bool{

@@ -107,7 +107,7 @@ func (r *release) writeSBOM(ctx context.Context) error {
 		return err
 	}
 
-	return r.write("pullonce_"+r.packageVersion+".cdx.json", encode(map[string]any{
+	return r.write("pullonce_"+r.fileVersion()+".cdx.json", encode(map[string]any{
 		"bomFormat":   "CycloneDX",
 		"specVersion": "1.6",
 		"version":     1,
