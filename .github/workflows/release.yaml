@@ -6,9 +6,6 @@ on:
 
 permissions: {}
 
-env:
-  IMAGE_REPOSITORY: ghcr.io/${{ github.repository }}
-
 jobs:
   test:
     uses: ./.github/workflows/ci.yaml
@@ -28,8 +25,9 @@ jobs:
         with: {go-version: "1.26", check-latest: true, cache: false}
       - name: Check that the chart installs the image of this repository
         run: |
-          if ! grep -Fqx "  repository: $IMAGE_REPOSITORY" packaging/helm/pullonce/values.yaml; then
-            echo "::error::image.repository in values.yaml must be $IMAGE_REPOSITORY; see docs/releasing.md"
+          image_repository=ghcr.io/${GITHUB_REPOSITORY,,} # image names must be lowercase
+          if ! grep -Fqx "  repository: $image_repository" packaging/helm/pullonce/values.yaml; then
+            echo "::error::image.repository in values.yaml must be $image_repository; see docs/releasing.md"
             exit 1
           fi
       - run: make release
@@ -46,7 +44,6 @@ jobs:
       id-token: write # cosign signs with the identity of this workflow
     env:
       GH_TOKEN: ${{ github.token }}
-      CHART_REPOSITORY: ghcr.io/${{ github.repository_owner }}/charts
     steps:
       - uses: actions/checkout@v5
         with: {persist-credentials: false}
@@ -64,13 +61,20 @@ jobs:
         run: |
           crane() { go tool -modfile=tools/crane/go.mod crane "$@"; }
           version=${GITHUB_REF_NAME#v}
+          image_repository=ghcr.io/${GITHUB_REPOSITORY,,} # image names must be lowercase
+          chart_repository=ghcr.io/${GITHUB_REPOSITORY_OWNER,,}/charts
           echo "$GH_TOKEN" | docker login ghcr.io --username "$GITHUB_ACTOR" --password-stdin
           mkdir bin/layout
           tar -C bin/layout -xf bin/release/pullonce-image.tar
-          image=$(crane push bin/layout "$IMAGE_REPOSITORY:$version")
-          helm push "bin/release/pullonce-$version.tgz" "oci://$CHART_REPOSITORY"
-          chart=$(crane digest --full-ref "$CHART_REPOSITORY/pullonce:$version")
+          image=$(crane push bin/layout "$image_repository:$version")
+          helm push "bin/release/pullonce-$version.tgz" "oci://$chart_repository"
+          chart=$(crane digest --full-ref "$chart_repository/pullonce:$version")
           cosign sign --yes "$image" "$chart"
 
       - name: Draft the release
-        run: gh release create "$GITHUB_REF_NAME" --draft --verify-tag --notes "See CHANGELOG.md." bin/release/*
+        run: |
+          flags=(--draft --verify-tag --notes "See CHANGELOG.md.")
+          if [[ $GITHUB_REF_NAME == *-* ]]; then
+            flags+=(--prerelease) # keeps releases/latest on the last final release
+          fi
+          gh release create "$GITHUB_REF_NAME" "${flags[@]}" bin/release/*
