@@ -1,5 +1,5 @@
-// Command release builds the release artifacts: binaries, packages, the container image and the Helm chart. Run it from
-// the repository root with make release, make package or make image. Start reading at release.all.
+// Command release builds the release artifacts: binaries, packages, the installer, the container image and the Helm
+// chart. Run it from the repository root with make release, make package or make image. Start reading at release.all.
 //
 // Builds are reproducible for a given commit and Go version. File timestamps come from SOURCE_DATE_EPOCH; see
 // https://reproducible-builds.org/specs/source-date-epoch/.
@@ -59,8 +59,10 @@ func run(ctx context.Context, args []string, stdout io.Writer) (err error) {
 		return r.all(ctx)
 	case "deb":
 		return r.packages(ctx, runtime.GOARCH, "deb")
+	case "installer":
+		return r.writeInstaller()
 	case "image":
 		return r.writeImage(ctx, runtime.GOARCH)
 	}
-	return fmt.Errorf("cannot build %q: want all, deb or image", flags.Arg(0))
+	return fmt.Errorf("cannot build %q: want all, deb, installer or image", flags.Arg(0))
 }

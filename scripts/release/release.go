@@ -55,6 +55,9 @@ func (r *release) all(ctx context.Context) error {
 		return err
 	}
 
+	if err := r.writeInstaller(); err != nil {
+		return err
+	}
 	return r.writeChecksums()
 }
 
@@ -164,17 +167,22 @@ func (r *release) packageFile(arch, format string) string {
 	return fmt.Sprintf("pullonce-%s-1.%s.rpm", r.fileVersion(), rpmArch)
 }
 
-// writeChecksums writes SHA256SUMS for the files in the output directory, in sha256sum format.
+// writeChecksums writes SHA256SUMS for the files in the output directory.
 func (r *release) writeChecksums() error {
 	files, err := readTree(r.out, "", 0o644)
 	if err != nil {
 		return err
 	}
+	return r.write(checksumFile, checksums(files))
+}
+
+// checksums returns one line for each file, in sha256sum format.
+func checksums(files []file) []byte {
 	var text []byte
 	for _, f := range files {
 		text = fmt.Appendf(text, "%x  %s\n", sha256.Sum256(f.data), f.name)
 	}
-	return r.write(checksumFile, text)
+	return text
 }
 
 func (r *release) write(name string, data []byte) error {

@@ -84,7 +84,8 @@ func TestChartVersionMustMatchReleaseTag(t *testing.T) {
 
 // inspections lists shell scripts and the text that each must print. They run in the output directory of buildRelease.
 var inspections = []struct{ script, want string }{
-	{"sha256sum --check --quiet SHA256SUMS && wc -l <SHA256SUMS", "11"},
+	{"sha256sum --check --quiet SHA256SUMS && wc -l <SHA256SUMS", "12"},
+	{"shellcheck install.sh && grep -E '[.](deb|rpm)$' SHA256SUMS | grep -cFxf - install.sh", "4"},
 	{"tar -xOf pullonce_7_linux_amd64.tar.gz p2pd | file -", "x86-64, version 1 (SYSV), statically linked"},
 	{"tar -xOf pullonce_7_linux_arm64.tar.gz p2pd | file -", "aarch64, version 1 (SYSV), statically linked"},
 	{"tar -xOf pullonce_7_darwin_arm64.tar.gz p2pctl | file -", "Mach-O 64-bit arm64"},
@@ -118,7 +119,7 @@ func TestReleaseIsCompleteAndReproducible(t *testing.T) {
 		t.Fatal(err)
 	}
 	t.Setenv("PATH", os.Getenv("PATH")+":"+root+"/.cache/tools/release/bin")
-	for _, program := range []string{"actionlint", "helm", "rpm", "skopeo", "dpkg-deb", "file"} {
+	for _, program := range []string{"actionlint", "helm", "rpm", "skopeo", "dpkg-deb", "file", "shellcheck"} {
 		if _, err := exec.LookPath(program); err != nil && os.Getenv("CI") == "true" {
 			t.Fatal(err)
 		} else if err != nil {

@@ -84,6 +84,9 @@ func TestDockerGuideCommandsSucceed(t *testing.T) {
 	systemtest.OnlyLong(t, "TestPackageLifecycle also covers package installation")
 	t.Parallel()
 	page := docpage.Read(t, filepath.Join(root, "docs/docker.md"))
+	page.Next("releases/latest") // TestInstallerLifecycle covers the installer
+	page.Next("PULLONCE_DOWNLOAD_URL=https://")
+	page.Next("PULLONCE_DOWNLOAD_URL=file://")
 	page.Next("make package")
 
 	hosts := newHosts(t, "server", "agent")
