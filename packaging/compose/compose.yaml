@@ -2,7 +2,7 @@
 # and configure Docker, see docs/ansible.md.
 services:
   pullonce:
-    image: ${PULLONCE_IMAGE:-pullonce:0.1.0}
+    image: ${PULLONCE_IMAGE:-ghcr.io/pullonce/pullonce:0.1.0}
     # The engine reaches the node on 127.0.0.1:5000, and peers reach it at the host's address.
     network_mode: host
     # Set these variables in a .env file in the same directory.

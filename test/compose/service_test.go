@@ -25,6 +25,9 @@ import (
 const override = `services: {pullonce: {volumes: ["%s:/etc/ssl/certs/ca-certificates.crt:ro"],
   environment: [P2PD_NAME=%s, P2PD_CACHE_MIN_FREE=1MiB]}}`
 
+// localImage is the name that docs/ansible.md suggests for an image built from source.
+const localImage = "pullonce:dev"
+
 // A dockerHost is a host with the Pullonce image loaded into Docker and a copy of packaging/compose in its directory.
 type dockerHost struct {
 	*netfarm.Host
@@ -65,7 +68,7 @@ func (h dockerHost) write(t *testing.T, name, text string) {
 func (h dockerHost) compose(ctx context.Context, args ...string) (string, error) {
 	return h.Run(ctx, netfarm.Spec{
 		Args: append([]string{"docker-compose"}, args...),
-		Env:  []string{"DOCKER_HOST=unix://" + h.docker.Socket()},
+		Env:  []string{"DOCKER_HOST=unix://" + h.docker.Socket(), "PULLONCE_IMAGE=" + localImage},
 	})
 }
 
@@ -89,7 +92,8 @@ func TestComposeServiceFormsFarm(t *testing.T) {
 	farm := systemtest.NewFarm(t, "dockerd", "docker", "docker-compose", "runc")
 	ctx := systemtest.Context(t, 10*time.Minute)
 	bin := t.TempDir()
-	if out, err := exec.CommandContext(ctx, "make", "-C", root, "image", "BIN="+bin).CombinedOutput(); err != nil {
+	build := exec.CommandContext(ctx, "make", "-C", root, "image", "BIN="+bin, "IMAGE="+localImage)
+	if out, err := build.CombinedOutput(); err != nil {
 		t.Fatalf("make image: %v\n%s", err, out)
 	}
 

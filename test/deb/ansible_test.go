@@ -146,10 +146,9 @@ func (c controller) mustFail(t *testing.T, message, script string) {
 	}
 }
 
-// nextPlay returns the ansible-playbook command from the next code block of a documentation page. It strips
-// "make package", because the test builds the package itself.
+// nextPlay returns the ansible-playbook command from the next code block of a documentation page.
 func nextPlay(page *docpage.Page, playbook string) string {
-	return strings.TrimSpace(strings.TrimPrefix(page.Next(playbook), "make package"))
+	return strings.TrimSpace(page.Next(playbook))
 }
 
 // forgeFacts makes the host inject facts into every Ansible module result until the subtest finishes. The facts

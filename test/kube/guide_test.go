@@ -12,7 +12,8 @@ import (
 // further flags.
 const rotateCommand = "reuse-values\n"
 
-// guideCommand returns the first command in docs/kubernetes.md that contains text, adapted to the test cluster.
+// guideCommand returns the first command in docs/kubernetes.md that contains text, adapted to the test cluster. It
+// skips commands that download the released chart.
 func guideCommand(t *testing.T, text string) string {
 	t.Helper()
 	page, err := os.ReadFile("../../docs/kubernetes.md")
@@ -26,7 +27,8 @@ func guideCommand(t *testing.T, text string) string {
 
 	for line := range strings.Lines(adapted) {
 		isCommand := strings.HasPrefix(line, "helm ") || strings.HasPrefix(line, "kubectl ")
-		if isCommand && strings.Contains(line, text) {
+		usesReleasedChart := strings.Contains(line, " oci://")
+		if isCommand && !usesReleasedChart && strings.Contains(line, text) {
 			return strings.TrimSpace(line)
 		}
 	}
