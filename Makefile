@@ -35,6 +35,10 @@ release: ## build all release artifacts, for all platforms, into bin/release/
 	rm -rf $(BIN)/release
 	@$(RELEASE) -out $(BIN)/release all
 
+.PHONY: set-version
+set-version: ## prepare the checkout for a release; VERSION=1.2.0 or VERSION=1.2.0-rc1
+	@$(GO) run ./scripts/release set-version '$(VERSION)'
+
 .PHONY: release-test
 release-test: ## build a release twice, compare and inspect its files, and check the workflows
 	./scripts/setup-test-tools.sh release

@@ -1,6 +1,8 @@
 // Command release builds the release artifacts: binaries, packages, the installer, the container image and the Helm
 // chart. Run it from the repository root with make release, make package or make image. Start reading at release.all.
 //
+// With make set-version, it instead prepares the checkout for a release; see setVersion.
+//
 // Builds are reproducible for a given commit and Go version. File timestamps come from SOURCE_DATE_EPOCH; see
 // https://reproducible-builds.org/specs/source-date-epoch/.
 package main
@@ -38,6 +40,10 @@ func run(ctx context.Context, args []string, stdout io.Writer) (err error) {
 	flags.StringVar(&r.image, "image", "", "name and tag of the image; default: pullonce, with the chart's appVersion")
 	if err := flags.Parse(args); err != nil {
 		return err
+	}
+
+	if flags.Arg(0) == "set-version" {
+		return setVersion(flags.Arg(1), time.Now(), stdout)
 	}
 
 	seconds, err := strconv.ParseInt(os.Getenv("SOURCE_DATE_EPOCH"), 10, 64)

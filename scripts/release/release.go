@@ -31,6 +31,10 @@ func (r *release) all(ctx context.Context) error {
 		return fmt.Errorf("%s is not empty", r.out)
 	}
 
+	if err := checkTag(r.version); err != nil {
+		return err
+	}
+
 	if err := r.writeChart(); err != nil {
 		return err
 	}

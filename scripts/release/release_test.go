@@ -67,21 +67,6 @@ func TestPackageFileAvoidsSpecialCharacters(t *testing.T) {
 	}
 }
 
-func TestChartVersionMustMatchReleaseTag(t *testing.T) {
-	c := chart{Version: "1.2.0", AppVersion: "1.2.0"}
-	for version, want := range map[string]bool{
-		"v1.2.0":            true,
-		"v1.2.1":            false,
-		"v1.2.0-rc1":        false,
-		"v1.1.0-3-gabcdef0": true,
-		"abcdef0":           true,
-	} {
-		if err := c.check(version); (err == nil) != want {
-			t.Errorf("checking chart version 1.2.0 against release %q = %v; want success: %v", version, err, want)
-		}
-	}
-}
-
 // inspections lists shell scripts and the text that each must print. They run in the output directory of buildRelease.
 var inspections = []struct{ script, want string }{
 	{"sha256sum --check --quiet SHA256SUMS && wc -l <SHA256SUMS", "12"},
