@@ -214,7 +214,7 @@ clean: ## remove build output and benchmark results
 
 # NODES=5    number of nodes
 # RATE=25MB  upstream bandwidth in bytes per second
-# HUB=1      pull from the real Docker Hub; IMAGE=library/python:3 chooses the image
+# HUB=1      pull from a real registry; IMAGE=library/python:3 chooses the image, from any built-in registry
 # PUSH=1     push an image to one node, pull it from all, and kill that node
 # JSON=file  write the report as JSON
 NODES ?= 5

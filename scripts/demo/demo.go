@@ -140,7 +140,7 @@ func (d *demo) onFarm(ctx context.Context, cfg procfarm.Config, show func(contex
 	}
 }
 
-// pullTwice runs two rounds of concurrent pulls on all nodes. s is nil if the upstream is the real Docker Hub.
+// pullTwice runs two rounds of concurrent pulls on all nodes. s is nil if the upstream is a real registry.
 func (d *demo) pullTwice(ctx context.Context, f *farm, s *mockHub) (*report, error) {
 	d.say("Pulling %s on all hosts concurrently:\n", d.image)
 	upstream := &upstreamLink{farm: f, mockHub: s}
@@ -152,7 +152,8 @@ func (d *demo) pullTwice(ctx context.Context, f *farm, s *mockHub) (*report, err
 	if first.err != nil || ctx.Err() != nil {
 		err := errors.Join(first.err, f.Exited(), ctx.Err())
 		if s == nil {
-			err = fmt.Errorf("%w\n(check that Docker Hub is reachable, or omit HUB=1 to use a mock registry)", err)
+			err = fmt.Errorf("%w\n(check that %s is reachable, or omit HUB=1 to use a mock registry)",
+				err, d.upstream)
 		}
 		return r, r.fail(err)
 	}
@@ -226,7 +227,7 @@ func (d *demo) introduce(f *farm, took time.Duration) string {
 	case d.push:
 		return text + "\nUpstream: none"
 	case d.hub:
-		return text + "\nUpstream: Docker Hub"
+		return text + "\nUpstream: " + d.upstream
 	case d.rate == 0:
 		return text + "\nUpstream: a mock registry"
 	}

@@ -20,7 +20,7 @@ func TestRunRejectsInvalidArguments(t *testing.T) {
 		{"-rate", "fast"},
 		{"-layers", "12MiB,"},
 		{"-image", "library/python:3"},
-		{"-hub", "-image", "ghcr.io/a/b"},
+		{"-hub", "-image", "registry.example.com/a/b"},
 		{"-hub", "-image", "UPPER"},
 		{"more"},
 		{"-no-such-flag"},
@@ -133,6 +133,8 @@ func TestParseOptionsNormalizesImageNames(t *testing.T) {
 		"alpine":                   "library/alpine:latest",
 		"grafana/grafana:12":       "grafana/grafana:12",
 		"docker.io/library/debian": "library/debian:latest",
+		"ghcr.io/org/app:1":        "ghcr.io/org/app:1",
+		"registry.k8s.io/etcd":     "registry.k8s.io/etcd:latest",
 		"alpine@" + digest:         "library/alpine@" + digest,
 	} {
 		o, err := parseOptions([]string{"-hub", "-image", name}, io.Discard)

@@ -11,7 +11,7 @@ import (
 )
 
 // keepRunning starts a farm, prints commands to try, and blocks until ctx is done. It keeps running if a node exits,
-// because killing a node is part of the demo. s is nil when the upstream is the real Docker Hub.
+// because killing a node is part of the demo. s is nil when the upstream is a real registry.
 func (d *demo) keepRunning(ctx context.Context, cfg procfarm.Config, s *mockHub) error {
 	start := time.Now()
 	processes, err := procfarm.Start(ctx, cfg)
@@ -48,8 +48,8 @@ func (d *demo) printCommands(f *farm, s *mockHub) {
 	d.say("  export P2PCTL_ADDRESS=%s", first.Admin().Address())
 	d.say("  p2pctl status")
 
-	// Request the manifest first, because a node records a pull only if it begins with a manifest. With the real Docker
-	// Hub, the layer digests are not known yet.
+	// Request the manifest first, because a node records a pull only if it begins with a manifest. With a real
+	// registry, the layer digests are not known yet.
 	what := "the manifest"
 	paths := []string{"manifests/" + d.image.reference}
 	if s != nil {

@@ -15,11 +15,11 @@ type farm struct{ *procfarm.Farm }
 // An upstreamLink measures traffic from the upstream.
 type upstreamLink struct {
 	farm    *farm
-	mockHub *mockHub // nil for the real Docker Hub
+	mockHub *mockHub // nil for a real registry
 }
 
-// bytes returns the total upstream traffic so far. The mock registry counts all bytes on its sockets. For the real
-// Docker Hub, only the response bodies received by the nodes are counted.
+// bytes returns the total upstream traffic so far. The mock registry counts all bytes on its sockets. For a real
+// registry, only the response bodies received by the nodes are counted.
 func (l *upstreamLink) bytes(ctx context.Context) int64 {
 	if l.mockHub != nil {
 		return l.mockHub.Stats().SocketBytes

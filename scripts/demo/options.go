@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"io"
 	"runtime"
+	"slices"
 	"strconv"
 	"strings"
 
@@ -20,20 +21,21 @@ type options struct {
 	nodes    int     // number of hosts
 	rate     int64   // mock registry bandwidth in bytes per second; 0 means unlimited
 	layers   []int64 // layer sizes of the generated image, in bytes
-	hub      bool    // pull from the real Docker Hub
+	hub      bool    // pull from a real registry
 	push     bool    // run the push demo
 	fast     bool    // run the fast start demo
 	explore  bool    // keep the farm running until interrupted
 	image    image
+	upstream string // the image's registry, such as docker.io; empty for the push demo
 	jsonFile string // optional path for the JSON report
 	anyPorts bool   // use free ports instead of the default ones
 	oneIP    bool   // all nodes use 127.0.0.1
 	keep     bool   // keep the temporary directory
 }
 
-// An image identifies an image on Docker Hub or in the farm's own registry.
+// An image identifies an image by the name that a client requests from a node.
 type image struct {
-	repository string // such as library/python or farm.internal/team/app
+	repository string // such as library/python, ghcr.io/org/app or farm.internal/team/app
 	reference  string // tag or digest
 }
 
@@ -68,13 +70,14 @@ func parseOptions(args []string, stderr io.Writer) (options, error) {
 	set.StringVar(&rate, "rate", "25MB",
 		"mock registry bandwidth in `bytes` per second, such as 100MB (0 for no limit)")
 	set.StringVar(&layers, "layers", mockLayers, "comma-separated layer `sizes` for the generated image")
-	set.BoolVar(&o.hub, "hub", false, "pull from the real Docker Hub")
+	set.BoolVar(&o.hub, "hub", false, "pull from the real Docker Hub, or from the registry in -image")
 	set.BoolVar(&o.push, "push", false, "push an image to the farm, then kill the node that received it")
 	set.BoolVar(&o.fast, "fast", false,
 		"compare docker run with and without fast start (requires root, and p2pengine in p2pd's directory)")
 	set.BoolVar(&o.explore, "explore", false,
 		"print commands to try, and keep the farm running until Ctrl-C (requires p2pctl in p2pd's directory)")
-	set.StringVar(&name, "image", "", "`name` of the Docker Hub image to pull with -hub (default "+hubImage+")")
+	set.StringVar(&name, "image", "",
+		"`name` of the image to pull with -hub, from any built-in registry (default "+hubImage+")")
 	set.StringVar(&o.jsonFile, "json", "", "write the report to this `file` as JSON")
 	set.BoolVar(&o.anyPorts, "any-ports", false, "use any free ports instead of 5000, 5080, 5946 and 5947")
 	set.BoolVar(&o.oneIP, "one-address", runtime.GOOS != "linux",
@@ -186,11 +189,15 @@ func (o *options) setImage(name string) error {
 	if err != nil {
 		return fmt.Errorf("invalid image name %q: %w", name, err)
 	}
-	if reference.Domain(named) != oci.DockerHub {
-		return fmt.Errorf("cannot use image %q: the demo supports only images from %s", name, oci.DockerHub)
+
+	o.upstream = reference.Domain(named)
+	if builtin := oci.BuiltinUpstreams(); !slices.Contains(builtin, o.upstream) {
+		return fmt.Errorf("cannot use image %q: the demo supports only the built-in registries (%s)",
+			name, strings.Join(builtin, ", "))
 	}
 
-	o.image = image{repository: reference.Path(named), reference: "latest"}
+	// A node selects the upstream by the first element of the repository name, and defaults to Docker Hub.
+	o.image = image{repository: strings.TrimPrefix(named.Name(), oci.DockerHub+"/"), reference: "latest"}
 	if tagged, ok := named.(reference.Tagged); ok {
 		o.image.reference = tagged.Tag()
 	}
