@@ -142,3 +142,20 @@ func FuzzExchange(f *testing.F) {
 		}
 	})
 }
+
+// memberlist can drop a queued announcement when another of the same length is added, so nodes with similar
+// configurations must not all announce metadata of the same length.
+func TestMetadataLengthVariesBetweenNodes(t *testing.T) {
+	lengths := make(map[int]bool)
+	for range 20 {
+		g, err := New(testConfig(), discard())
+		if err != nil {
+			t.Fatal(err)
+		}
+		lengths[len(delegate{g}.NodeMeta(memberlist.MetaMaxSize))] = true
+	}
+
+	if len(lengths) < 2 {
+		t.Errorf("metadata lengths of 20 nodes = %v; want at least 2 different lengths", lengths)
+	}
+}
