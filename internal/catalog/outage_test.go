@@ -276,3 +276,25 @@ func TestWritesReachNewLeaderAfterRead(t *testing.T) {
 		}
 	})
 }
+
+// Raft replays its log only once there is a leader, so a restarted server must apply its committed entries itself.
+func TestOutageRestartAppliesCommittedEntries(t *testing.T) {
+	withNetwork(t, 1, func(t *testing.T, n *fakeNetwork) {
+		all := n.startServers(3)
+		survivor := all[0]
+		survivor.mustPush("text")
+		time.Sleep(time.Minute) // let the server save its applied index
+		appliedIndex := func() uint64 { return survivor.catalog.local.current().machine.View().Index() }
+		want := appliedIndex()
+
+		for _, f := range all {
+			f.crash()
+		}
+		survivor.start()
+		n.waitFor(time.Second, "the replica to start", func() bool { return survivor.catalog.local.current() != nil })
+
+		if got := appliedIndex(); got != want {
+			t.Errorf("applied index after a restart without a quorum = %d; want %d", got, want)
+		}
+	})
+}

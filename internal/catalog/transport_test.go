@@ -225,3 +225,19 @@ func TestFollowerKeepsLogAfterFailedOverwrite(t *testing.T) {
 		}
 	})
 }
+
+// An aborted Raft pipeline can block forever, so a replica's transport must not offer pipelining.
+func TestTransportDisablesPipelining(t *testing.T) {
+	withNetwork(t, 1, func(t *testing.T, n *fakeNetwork) {
+		r := n.startServers(3)[0].catalog.local.current()
+		peer := r.servers()[1]
+
+		pipeline, err := r.transport.AppendEntriesPipeline(peer.ID, peer.Address)
+		if err == nil {
+			_ = pipeline.Close()
+		}
+		if !errors.Is(err, raft.ErrPipelineReplicationNotSupported) {
+			t.Errorf("AppendEntriesPipeline() = %v; want %v", err, raft.ErrPipelineReplicationNotSupported)
+		}
+	})
+}
