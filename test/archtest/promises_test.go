@@ -38,7 +38,8 @@ var promises = []string{
 	"Outlasts: during an upstream outage, every fully cached image that needs no upstream authorization can be " +
 		"pulled by digest, or by a tag that is not known to have moved",
 	"No harm: a pull that succeeds without Pullonce also succeeds with it, returns the same digest, and is not " +
-		"much slower",
+		"much slower, apart from the [known limitations](../CHANGELOG.md#known-limitations) and " +
+		"[protocol corner cases](../docs/compatibility.md#protocol-corner-cases)",
 	"Polite: an upstream failure causes a bounded number of requests per pulling host, and they stop once the " +
 		"clients disconnect",
 	"Isolated: in a farm with three servers, one damaged or missing file on one node does not spread corrupt data " +

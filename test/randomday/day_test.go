@@ -63,7 +63,7 @@ type day struct {
 }
 
 // A farm must keep the guarantees in test/PROMISES.md while clients pull, push and pin images and random faults are
-// injected (P1, P2, P3, P5, P7, P13, P15, P16).
+// injected (P1, P2, P3, P5, P7, P13, P15).
 func TestPromisesHoldUnderRandomFaults(t *testing.T) {
 	testsize.SkipIfShort(t)
 
