@@ -71,6 +71,7 @@ nav:
       - docs/protocol.md
       - docs/adr/README.md
       - Promises: test/PROMISES.md
+      - test/WORKAROUNDS.md
       - CONTRIBUTING.md
       - docs/releasing.md
 not_in_nav: |

@@ -1,6 +1,7 @@
 package archtest_test
 
 import (
+	"go/ast"
 	"io/fs"
 	"os"
 	"regexp"
@@ -22,6 +23,30 @@ func TestDocsDoNotMentionTests(t *testing.T) {
 		}
 		if name := testNamePattern.Find(text); name != nil && document != "CONTRIBUTING.md" {
 			t.Errorf("%s mentions %s; user documentation must not refer to tests", document, name)
+		}
+	}
+}
+
+func TestWorkaroundListRefersToExistingTests(t *testing.T) {
+	root := os.DirFS("../..")
+	files, err := parseTree(root)
+	if err != nil {
+		t.Fatal(err)
+	}
+
+	declared := make(map[string]bool)
+	for _, f := range files {
+		for _, decl := range f.ast.Decls {
+			if fn, ok := decl.(*ast.FuncDecl); ok {
+				declared[fn.Name.Name] = true
+			}
+		}
+	}
+
+	const page = "test/WORKAROUNDS.md"
+	for _, name := range testNamePattern.FindAllString(prose(t, root, page), -1) {
+		if !declared[name] {
+			t.Errorf("%s lists %s; want the name of an existing test", page, name)
 		}
 	}
 }

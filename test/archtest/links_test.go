@@ -78,7 +78,8 @@ func linkProblems(t *testing.T, root fs.FS, documents []string) []string {
 
 func TestDocsHaveNoBrokenLinksOrOrphanPages(t *testing.T) {
 	root := os.DirFS("../..")
-	for _, problem := range linkProblems(t, root, documents(t, root)) {
+	pages := append(documents(t, root), "test/PROMISES.md", "test/WORKAROUNDS.md")
+	for _, problem := range linkProblems(t, root, pages) {
 		t.Error(problem)
 	}
 }
