@@ -1,5 +1,5 @@
-# Each ecosystem gets one pull request per month. The modules under tools/ are updated manually, because several of
-# them pin the engine versions that the system tests cover.
+# Each ecosystem gets one grouped pull request per month. The modules under tools/ are updated manually, because several
+# of them pin the engine versions that the system tests cover.
 version: 2
 updates:
   - package-ecosystem: gomod
@@ -9,6 +9,11 @@ updates:
     groups:
       go-modules:
         patterns: ["*"]
+        # Each update of these libraries gets its own pull request. Review it against test/WORKAROUNDS.md.
+        exclude-patterns:
+          - github.com/hashicorp/memberlist
+          - github.com/hashicorp/raft
+          - go.etcd.io/bbolt
 
   - package-ecosystem: github-actions
     directory: /
