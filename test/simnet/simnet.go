@@ -77,7 +77,7 @@ type Host struct {
 	disconnected               bool
 	dropsUDP                   bool
 	upBusyUntil, downBusyUntil time.Time
-	received                   int64
+	sent, received             int64
 	listeners                  map[endpoint]*listener
 	packetConns                map[endpoint]*packetConn
 	lastPort                   uint16
@@ -264,6 +264,7 @@ func (h *Host) transmit(to *Host, bytes int) time.Time {
 	queue := func(busyUntil time.Time, rate int64) time.Time {
 		return later(now, busyUntil).Add(time.Duration(bytes) * time.Second / time.Duration(rate))
 	}
+	h.sent += int64(bytes)
 	to.received += int64(bytes)
 	h.upBusyUntil = queue(h.upBusyUntil, h.networkLink.Up)
 	to.downBusyUntil = queue(to.downBusyUntil, to.networkLink.Down)
@@ -281,6 +282,13 @@ func (h *Host) Received() int64 {
 	h.network.mu.Lock()
 	defer h.network.mu.Unlock()
 	return h.received
+}
+
+// Sent returns the number of bytes that the host has sent over its link.
+func (h *Host) Sent() int64 {
+	h.network.mu.Lock()
+	defer h.network.mu.Unlock()
+	return h.sent
 }
 
 func later(a, b time.Time) time.Time {

@@ -76,6 +76,20 @@ func TestConnConformsToNetConn(t *testing.T) {
 	})
 }
 
+func TestHostsCountTraffic(t *testing.T) {
+	inBubble(t, func(t *testing.T, p *pair) {
+		client, server := p.connect(t)
+		_, _ = client.Write(make([]byte, 100))
+		_, _ = server.Write(make([]byte, 3000))
+		time.Sleep(time.Second)
+
+		got := [4]int64{p.client.Sent(), p.client.Received(), p.server.Sent(), p.server.Received()}
+		if want := [4]int64{100, 3000, 3000, 100}; got != want {
+			t.Errorf("bytes sent and received by the client and the server = %v; want %v", got, want)
+		}
+	})
+}
+
 // Connections share their host's bandwidth equally, and high latency does not reduce their throughput.
 func TestConnsShareLinkBandwidth(t *testing.T) {
 	inBubble(t, func(t *testing.T, p *pair) {
