@@ -45,10 +45,22 @@ func Test(t *testing.T, test func(t *testing.T)) {
 func TestAlone(t *testing.T, test func(t *testing.T)) {
 	t.Helper()
 	tuneGC()
+	runInBubble(t, stuckAfter, test)
+}
+
+// TestLarge is like TestAlone, for farms with hundreds of nodes. It leaves the garbage collector's settings unchanged,
+// and allows much more real time for each step of the virtual clock.
+func TestLarge(t *testing.T, test func(t *testing.T)) {
+	t.Helper()
+	runInBubble(t, 10*stuckAfter, test)
+}
+
+func runInBubble(t *testing.T, maxStall time.Duration, test func(t *testing.T)) {
+	t.Helper()
 	var clock clockState
 	done := make(chan struct{})
 	defer close(done)
-	go watchClock(t.Name(), &clock, done)
+	go watchClock(t.Name(), &clock, maxStall, done)
 
 	defer func() {
 		failure := recover()
@@ -111,13 +123,13 @@ func (c *clockState) countTicks(test string, finished <-chan struct{}) {
 
 // watchClock runs outside the synctest bubble. If the virtual clock stops advancing, it panics with the stacks of the
 // goroutines responsible. Typical causes are a loop that never sleeps and a wait for a mutex that is held during I/O.
-func watchClock(test string, clock *clockState, done <-chan struct{}) {
+func watchClock(test string, clock *clockState, maxStall time.Duration, done <-chan struct{}) {
 	for last := int64(-1); clock.ticks.Load() != last; {
 		last = clock.ticks.Load()
 		select {
 		case <-done:
 			return
-		case <-time.After(stuckAfter):
+		case <-time.After(maxStall):
 		}
 	}
 

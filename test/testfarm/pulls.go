@@ -23,6 +23,7 @@ import (
 const (
 	mib     = 1 << 20
 	Mbit    = 125_000 // bytes per second
+	Gbit    = 1000 * Mbit
 	AppRepo = "library/app"
 )
 
@@ -51,7 +52,8 @@ func PutBlob(t *testing.T, f *Farm, seed uint64, n int, repos ...string) oci.Dig
 // BytesOwnedBy returns n random bytes whose digest the ring assigns to owner.
 func BytesOwnedBy(f *Farm, owner *Node, seed uint64, n int) []byte {
 	data := RandomBytes(seed, n)
-	_, err := blobstoretest.Tune(data, func(d oci.Digest) bool { return f.Owner(d) == owner })
+	view := f.view()
+	_, err := blobstoretest.Tune(data, func(d oci.Digest) bool { return view.Owner(d) == owner.ID() })
 	f.check(err)
 	return data
 }

@@ -86,13 +86,14 @@ type Options struct {
 	Seed            uint64 // determines node IDs and therefore blob ownership
 	Hub             hub.Config
 	Change          func(i int, c *node.Config) // changes the configuration of node i before it starts; may be nil
+	OnDisk          bool                        // keeps the data on disk even if a file system in memory is available
 }
 
 // Start starts a farm and waits until the ring and catalog have converged. It must be called inside Test. The farm
 // stops when the test ends, and its log file is kept if the test fails.
 func Start(t *testing.T, o Options) *Farm {
 	t.Helper()
-	f := New(t, o.Hub)
+	f := newFarm(t, o.Hub, tempDir(t, o.OnDisk))
 	f.Start(o)
 	return f
 }
@@ -101,11 +102,16 @@ func Start(t *testing.T, o Options) *Farm {
 // [Farm.Start].
 func New(t *testing.T, cfg hub.Config) *Farm {
 	t.Helper()
+	return newFarm(t, cfg, tempDir(t, false))
+}
+
+func newFarm(t *testing.T, cfg hub.Config, dir string) *Farm {
+	t.Helper()
 	if bubbleOf(string(debug.Stack())) == "" {
 		t.Fatal("testfarm.New and testfarm.Start must be called inside testfarm.Test")
 	}
 
-	f := &Farm{t: t, Network: simnet.New(), dir: tempDir(t), log: newLog(t)}
+	f := &Farm{t: t, Network: simnet.New(), dir: dir, log: newLog(t)}
 	f.Open = func(ctx context.Context, cfg node.Config, log *slog.Logger) (Daemon, error) {
 		return node.Open(ctx, cfg, log)
 	}
@@ -119,7 +125,7 @@ func New(t *testing.T, cfg hub.Config) *Farm {
 }
 
 // Start adds the initial nodes to a farm created by New, and waits until the ring and catalog have converged. It
-// ignores o.Hub.
+// ignores o.Hub and o.OnDisk.
 func (f *Farm) Start(o Options) {
 	f.t.Helper()
 	f.expect = o.Servers
@@ -321,14 +327,14 @@ func (f *Farm) check(err error) {
 	}
 }
 
-// tempDir is like t.TempDir, but the path is short enough for a unix socket. It prefers a file system in memory,
-// because the fsync calls of Raft and bbolt would take most of a test's time.
-func tempDir(t *testing.T) string {
+// tempDir is like t.TempDir, but the path is short enough for a unix socket. Unless onDisk is set, it prefers a
+// file system in memory, because the fsync calls of Raft and bbolt would take most of a test's time.
+func tempDir(t *testing.T, onDisk bool) string {
 	t.Helper()
 	const inMemory = "/dev/shm"
 	const minFree = 4 << 30
 	parent := os.TempDir()
-	if free, err := (disk.Kernel{}).Free(inMemory); err == nil && free > minFree {
+	if free, err := (disk.Kernel{}).Free(inMemory); err == nil && free > minFree && !onDisk {
 		parent = inMemory
 	}
 

@@ -93,6 +93,12 @@ func (f *Farm) view() *ring.View {
 // Owner returns the node that owns a blob.
 func (f *Farm) Owner(d oci.Digest) *Node { return f.byID(f.view().Owner(d)) }
 
+// Successor returns the node that takes over a blob when its owner fails.
+func (f *Farm) Successor(d oci.Digest) *Node {
+	view := f.view()
+	return f.byID(view.OwnerWithout(d, view.Owner(d)))
+}
+
 // OwnerOfRepository returns the node that a repository's name hashes to on the ring. It may be an agent.
 func (f *Farm) OwnerOfRepository(repo oci.Repository) *Node {
 	return f.byID(f.view().OwnerOf(repo.String()))
@@ -200,9 +206,13 @@ func (n *Node) seesAlive(nodes []*Node) error {
 		return err
 	}
 
+	isAlive := make(map[string]bool, len(list.Members))
+	for _, m := range list.Members {
+		isAlive[m.ID] = m.Alive()
+	}
+
 	for _, other := range nodes {
-		isAlive := func(m member.Member) bool { return m.ID == other.ID() && m.Alive() }
-		if !slices.ContainsFunc(list.Members, isAlive) {
+		if !isAlive[other.ID()] {
 			return fmt.Errorf("%s does not list %s as alive", n.Name(), other.Name())
 		}
 	}
