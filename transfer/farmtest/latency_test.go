@@ -11,7 +11,9 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/node"
 	"github.com/pullonce/pullonce/test/hub"
+	"github.com/pullonce/pullonce/test/simnet"
 	"github.com/pullonce/pullonce/test/testfarm"
+	"github.com/pullonce/pullonce/test/testsize"
 )
 
 // Pulling an uncached blob must not wait for a timer or for a node that is not involved in the transfer. The test runs
@@ -25,6 +27,29 @@ func TestColdPullHasNoExtraLatency(t *testing.T) {
 
 		if took := testfarm.StartPulls(t, testfarm.BlobPull(t, d), f.Nodes[1])(); took > 100*time.Millisecond {
 			t.Errorf("cold pull of 2 MiB took %v; want at most 100ms", took)
+		}
+	})
+}
+
+// On a fast link, the sender fills its send window all the time. It must resume as soon as a piece is acknowledged.
+func TestTransferDoesNotStallOnFastLink(t *testing.T) {
+	testsize.Heavy(t)
+	testfarm.Test(t, func(t *testing.T) {
+		const pieces, rate = 64, 25 * testfarm.Gbit
+		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 1})
+		for _, n := range f.Nodes {
+			n.Host.SetNetworkLink(simnet.NetworkLink{Up: rate, Down: rate, Delay: simnet.LAN().Delay})
+		}
+		holder, puller := f.Nodes[0], f.Nodes[1]
+		d := testfarm.PutOwnedBy(t, f, holder, 1, pieces*mib)
+		testfarm.PullAt(t, testfarm.AppRepo, d, holder)
+		time.Sleep(time.Minute) // wait for the swarm to close
+
+		took := testfarm.StartPulls(t, testfarm.BlobPull(t, d), puller)()
+
+		testfarm.WantWithin(t, "pull", took, 28*time.Millisecond)
+		if got := holder.Transfer().Scatters; got != pieces {
+			t.Errorf("holder pushed %d pieces; want %d", got, pieces)
 		}
 	})
 }

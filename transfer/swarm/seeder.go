@@ -196,7 +196,8 @@ func (s *Seeder) nextWaiting() (i int, retry, ok bool) {
 	return int(s.queue[s.head]), false, true
 }
 
-// Acked records that p has received and verified a scattered piece.
+// Acked records that p has received and verified a scattered piece. It ends any pause for p, because the completed
+// transfer has freed capacity on both nodes.
 func (s *Seeder) Acked(p Peer, piece int, now time.Duration) {
 	s.delivered = true
 	if j := s.find(p, piece); j >= 0 {
@@ -205,11 +206,13 @@ func (s *Seeder) Acked(p Peer, piece int, now time.Duration) {
 	}
 	if i, ok := s.indexOf[p]; ok {
 		s.targets[i].failures = 0
+		s.targets[i].blockedUntil = 0
 	}
 }
 
 // Rejected records that p rejected a piece that the Seeder sent. The had argument is true if p already has the piece or
-// is receiving it. Otherwise p is at capacity, so Rejected requeues the piece and briefly stops scattering to p.
+// is receiving it. Otherwise p or this node's send window is at capacity, so Rejected requeues the piece and briefly
+// stops scattering to p.
 func (s *Seeder) Rejected(p Peer, piece int, had bool, now time.Duration) {
 	j := s.find(p, piece)
 	if j < 0 {

@@ -94,6 +94,26 @@ func TestSeederLimitsUnackedPiecesPerPeer(t *testing.T) {
 	}
 }
 
+// A peer that rejects a piece is left alone until the pause expires or it acknowledges another piece.
+func TestSeederPausesAfterRejectionUntilAck(t *testing.T) {
+	s := newSeeder(3, 1)
+	for i := range 3 {
+		s.Add(i)
+	}
+	s.Next(0, 2)
+
+	s.Rejected(1, 1, false, 0)
+	if got := s.Next(time.Millisecond, 2); len(got) != 0 {
+		t.Errorf("Next() = %v after a rejection; want no pieces", got)
+	}
+
+	s.Acked(1, 0, time.Millisecond)
+	want := []swarm.Scatter{{Peer: 1, Piece: 1}, {Peer: 1, Piece: 2}}
+	if got := s.Next(time.Millisecond, 2); !slices.Equal(got, want) {
+		t.Errorf("Next() = %v after an acknowledgement; want %v", got, want)
+	}
+}
+
 func TestSeederResendsPiecesOfRemovedPeer(t *testing.T) {
 	s := newSeeder(3, 1)
 	for i := range 3 {
