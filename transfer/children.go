@@ -5,6 +5,7 @@ import (
 	"slices"
 	"sync"
 
+	"github.com/pullonce/pullonce/internal/oci"
 	transferpb "github.com/pullonce/pullonce/proto/transfer"
 	"github.com/pullonce/pullonce/transfer/swarm"
 )
@@ -18,18 +19,20 @@ type children struct {
 // admit either accepts the sender of q as a child or returns a reply that redirects it to an existing child. If the
 // sender is accepted, the reply is nil and the caller must call leave when the registration ends.
 //
-// Gateways from other zones are always accepted, and are never the target of a redirect.
+// Gateways from other zones are always accepted, and are never the target of a redirect. The owner of blob d also
+// always accepts its successor, because only direct children notice promptly when the owner fails.
 func (c *children) admit(
-	r *resources, q *transferpb.RegisterRequest,
+	r *resources, d oci.Digest, q *transferpb.RegisterRequest,
 ) (delegation *transferpb.RegisterReply, leave func()) {
 	id := q.GetNode().GetId()
 	if q.GetNode().GetZone() != r.cfg.Self.Zone {
 		return nil, func() {}
 	}
 
+	mayDelegate := !r.isOwnSuccessor(d, id)
 	usable := func(child string) bool {
 		skipped := slices.Contains(q.GetLost(), child) || slices.Contains(q.GetTried(), child)
-		return !skipped && !r.isImpaired(child)
+		return mayDelegate && !skipped && !r.isImpaired(child)
 	}
 
 	c.mu.Lock()
@@ -47,4 +50,14 @@ func (c *children) admit(
 		defer c.mu.Unlock()
 		c.tree.Remove(id)
 	}
+}
+
+// isOwnSuccessor reports whether this node owns blob d and node id would take over from it. It uses only this node's
+// view of the farm. If it used the lost nodes that a request lists, any sender could make itself the successor and
+// bypass the limit on children.
+func (r *resources) isOwnSuccessor(d oci.Digest, id string) bool {
+	view := r.members.View()
+	lost := r.tracker.Lost()
+	self := r.cfg.Self.ID
+	return view.OwnerWithout(d, lost...) == self && view.OwnerWithout(d, append(lost, self)...) == id
 }

@@ -75,7 +75,7 @@ func (mgr *Manager) Register(stream transferpb.Transfer_RegisterServer) error {
 	release := sync.OnceFunc(s.demand.release)
 	defer release()
 
-	delegation, leave := s.children.admit(mgr.resources, q)
+	delegation, leave := s.children.admit(mgr.resources, d, q)
 	if delegation != nil {
 		return stream.Send(delegation)
 	}

@@ -118,3 +118,32 @@ func TestPullSurvivesCrashesInDistributionTree(t *testing.T) {
 		}
 	})
 }
+
+// The owner accepts its successor as a direct child even if it already has 32 children. The successor therefore detects
+// the owner's failure at the same time as the other children, and takes over without a further delay (P1, P3).
+func TestTakeoverIsPromptIfSuccessorRegistersLast(t *testing.T) {
+	testsize.Heavy(t)
+	testfarm.Test(t, func(t *testing.T) {
+		const size = 16 * mib
+		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 35, Hub: hub.Config{Rate: 16 * mib}})
+		owner := f.Nodes[1]
+		d := testfarm.PutOwnedBy(t, f, owner, 1, size)
+		successor := f.Successor(d)
+		time.Sleep(time.Minute) // wait for the ring to settle
+
+		wait := testfarm.StartPulls(t, func(n *testfarm.Node) error {
+			if n == successor {
+				time.Sleep(100 * time.Millisecond)
+			}
+			return n.Pull(t.Context(), testfarm.AppRepo, d)
+		}, f.Others(owner)...)
+		time.Sleep(500 * time.Millisecond)
+		f.CutPower(owner)
+
+		took := wait()
+		testfarm.WantWithin(t, "pull", took, 3200*time.Millisecond)
+		if copies := float64(testfarm.UpstreamBytes(f, d)) / size; copies > 1.15 {
+			t.Errorf("upstream sent %.2f copies of the blob; want at most 1.15", copies)
+		}
+	})
+}
