@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"log/slog"
+	"slices"
 	"sync/atomic"
 
 	"github.com/pullonce/pullonce/internal/farm/member"
@@ -12,32 +13,36 @@ import (
 // A hostNamer is a log handler that replaces member IDs with member names.
 type hostNamer struct {
 	slog.Handler
-	// names maps member IDs to names. The handler cannot query gossip directly, because gossip logs while holding its
-	// lock.
-	names *atomic.Pointer[map[string]string]
+	// members is sorted by ID. The handler cannot query gossip directly, because gossip logs while holding its lock.
+	members *atomic.Pointer[[]member.Member]
 }
 
 func newHostNamer(next slog.Handler) hostNamer {
-	h := hostNamer{next, new(atomic.Pointer[map[string]string])}
+	h := hostNamer{next, new(atomic.Pointer[[]member.Member])}
 	h.setMembers(nil)
 	return h
 }
 
-func (h hostNamer) setMembers(members []member.Member) {
-	names := make(map[string]string, len(members))
-	for _, m := range members {
-		names[m.ID] = m.Label()
+func (h hostNamer) setMembers(sortedByID []member.Member) { h.members.Store(&sortedByID) }
+
+// nameOf returns the name of the member whose ID is value. It returns other values unchanged.
+func (h hostNamer) nameOf(value string) string {
+	members := *h.members.Load()
+	i, found := slices.BinarySearchFunc(members, value, func(m member.Member, id string) int {
+		return cmp.Compare(m.ID, id)
+	})
+	if !found {
+		return value
 	}
-	h.names.Store(&names)
+	return members[i].Label()
 }
 
 // Handle implements slog.Handler. It replaces member IDs in all string attributes except "id".
 func (h hostNamer) Handle(ctx context.Context, r slog.Record) error {
-	names := *h.names.Load()
 	named := slog.NewRecord(r.Time, r.Level, r.Message, r.PC)
 	for a := range r.Attrs {
 		if a.Value.Kind() == slog.KindString && a.Key != "id" {
-			a.Value = slog.StringValue(cmp.Or(names[a.Value.String()], a.Value.String()))
+			a.Value = slog.StringValue(h.nameOf(a.Value.String()))
 		}
 		named.AddAttrs(a)
 	}
@@ -46,5 +51,5 @@ func (h hostNamer) Handle(ctx context.Context, r slog.Record) error {
 
 // WithAttrs implements slog.Handler.
 func (h hostNamer) WithAttrs(attrs []slog.Attr) slog.Handler {
-	return hostNamer{h.Handler.WithAttrs(attrs), h.names}
+	return hostNamer{h.Handler.WithAttrs(attrs), h.members}
 }

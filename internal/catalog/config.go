@@ -178,7 +178,8 @@ func (unwatchedDisk) IsHung() bool      { return false }
 
 // Farm lists the farm's members. Its methods are called often and must not block.
 type Farm interface {
-	// Members returns all known members, including this node and members that have failed or left.
+	// Members returns all known members, including this node and members that have failed or left. The caller
+	// must not modify the result.
 	Members() []member.Member
 	// Member returns the member with the given ID, and whether it is known.
 	Member(id string) (member.Member, bool)

@@ -79,7 +79,7 @@ func (c *Catalog) isLost() bool {
 // membersWithWrittenCatalog returns the members that have announced a catalog with user data. It includes failed
 // members, because they may only be rebooting.
 func (c *Catalog) membersWithWrittenCatalog() []member.Member {
-	return slices.DeleteFunc(c.parts.Farm.Members(), func(m member.Member) bool {
+	return slices.DeleteFunc(slices.Clone(c.parts.Farm.Members()), func(m member.Member) bool {
 		return m.WrittenCatalog == "" || m.State == member.Left
 	})
 }

@@ -74,7 +74,7 @@ func Default() Config {
 // Members provides the farm's membership. *gossip.Gossip implements it.
 type Members interface {
 	Self() member.Member
-	Members() []member.Member
+	Members() []member.Member // the result must not be modified
 }
 
 // Parts holds the dependencies of a Service. All are required.

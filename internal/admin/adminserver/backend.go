@@ -33,7 +33,7 @@ type Backend interface {
 type Farm interface {
 	// NodeStatus returns the status of this node.
 	NodeStatus() adminapi.NodeStatus
-	// Members returns all members known to this node, including itself.
+	// Members returns all members known to this node, including itself. The result must not be modified.
 	Members() []member.Member
 	// MissingHosts returns the registered hosts that are not running.
 	MissingHosts(ctx context.Context) adminapi.MissingHosts

@@ -62,7 +62,7 @@ func (c Config) ExpectsChurn() bool { return c.ForgetAfter < time.Hour }
 
 // Gossip is the subset of package gossip that a Keeper uses.
 type Gossip interface {
-	Members() []member.Member
+	Members() []member.Member // the result must not be modified
 	// Remove removes a member in state Gone from the ring.
 	Remove(id string)
 	// IsBlocked reports whether a node is revoked.

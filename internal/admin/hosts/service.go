@@ -113,7 +113,7 @@ func (k *Keeper) listMissing(ctx context.Context) (*hostspb.ListMissingReply, er
 
 // liveServers returns the running catalog servers in random order.
 func (k *Keeper) liveServers() []member.Member {
-	servers := slices.DeleteFunc(k.parts.Gossip.Members(), func(m member.Member) bool {
+	servers := slices.DeleteFunc(slices.Clone(k.parts.Gossip.Members()), func(m member.Member) bool {
 		return !m.Server || !m.Alive()
 	})
 	rand.Shuffle(len(servers), func(i, j int) { servers[i], servers[j] = servers[j], servers[i] })

@@ -233,7 +233,7 @@ func (g *Gossip) Changed() <-chan struct{} { return g.changed }
 func (g *Gossip) Version() uint64 { return g.version.Load() }
 
 // Members returns all members, sorted by ID. The result includes this node and members that have been absent for less
-// than HoldDown.
+// than HoldDown. It is shared with other callers, and must not be modified.
 func (g *Gossip) Members() []member.Member { return g.table.members() }
 
 // RingMembers returns the members in the ring, sorted by ID. The ring contains the active members, and formerly active
@@ -244,8 +244,8 @@ func (g *Gossip) RingMembers() []member.Member { return g.table.ring() }
 // Member returns the member with the given ID and reports whether it exists.
 func (g *Gossip) Member(id string) (member.Member, bool) { return g.table.member(id) }
 
-// Find returns the members for which keep returns true, sorted by ID. It is cheaper than Members because it copies only
-// the matches. keep runs under a lock and must not block, call Gossip methods, or modify or retain the member.
+// Find returns the members for which keep returns true, sorted by ID. The caller may modify the result. keep runs under
+// a lock and must not block, call Gossip methods, or modify or retain the member.
 func (g *Gossip) Find(keep func(*member.Member) bool) []member.Member {
 	return g.table.find(math.MaxInt, keep)
 }

@@ -1,7 +1,6 @@
 package gossip
 
 import (
-	"math"
 	"slices"
 	"strings"
 	"sync"
@@ -18,6 +17,8 @@ type table struct {
 	mu      sync.Mutex
 	entries map[string]*tableEntry
 	sorted  []*tableEntry // the same entries, sorted by ID
+	// snapshot is the result of members, or nil if the table may have changed since the last call.
+	snapshot []member.Member
 }
 
 type tableEntry struct {
@@ -48,6 +49,12 @@ func newTable(holdDown time.Duration) *table {
 	return &table{holdDown: holdDown, entries: make(map[string]*tableEntry)}
 }
 
+// lockForUpdate locks mu and discards the snapshot. Every method that changes the entries must use it.
+func (t *table) lockForUpdate() {
+	t.mu.Lock()
+	t.snapshot = nil
+}
+
 // insert adds an entry. The caller must hold mu, and must set e.member before releasing it.
 func (t *table) insert(id string, e *tableEntry) {
 	t.entries[id] = e
@@ -72,7 +79,7 @@ func (t *table) position(id string) int {
 // and draining members leave it. A restarted member that is still joining stays in the ring until its hold-down
 // expires.
 func (t *table) update(m member.Member, now time.Time) (before member.Member) {
-	t.mu.Lock()
+	t.lockForUpdate()
 	defer t.mu.Unlock()
 
 	e, known := t.entries[m.ID]
@@ -107,7 +114,7 @@ func (t *table) update(m member.Member, now time.Time) (before member.Member) {
 // markGone marks a live member as Gone, or as Left if it was draining. It returns false if the member is unknown or
 // already absent.
 func (t *table) markGone(id string, now time.Time) (member.Member, bool) {
-	t.mu.Lock()
+	t.lockForUpdate()
 	defer t.mu.Unlock()
 
 	e, ok := t.entries[id]
@@ -134,7 +141,7 @@ func (t *table) markGone(id string, now time.Time) (member.Member, bool) {
 // markLeft marks a Gone member as Left and removes it from the ring. It returns false if the member is unknown or in
 // another state.
 func (t *table) markLeft(id string) bool {
-	t.mu.Lock()
+	t.lockForUpdate()
 	defer t.mu.Unlock()
 
 	e, ok := t.entries[id]
@@ -180,7 +187,7 @@ func (t *table) mergeAbsent(report absentMember, now time.Time) (changed bool) {
 	m := report.member
 	since := now.Add(-report.absentFor)
 
-	t.mu.Lock()
+	t.lockForUpdate()
 	defer t.mu.Unlock()
 
 	e, known := t.entries[m.ID]
@@ -215,7 +222,7 @@ func (t *table) mergeAbsent(report absentMember, now time.Time) (changed bool) {
 // removed from the ring but stays in the table. expire reports whether the table changed, and returns the next expiry
 // time (zero if there is none).
 func (t *table) expire(now time.Time) (changed bool, next time.Time) {
-	t.mu.Lock()
+	t.lockForUpdate()
 	defer t.mu.Unlock()
 
 	for id, e := range t.entries {
@@ -243,9 +250,17 @@ func (t *table) expire(now time.Time) (changed bool, next time.Time) {
 	return changed, next
 }
 
-// members returns all members, including absent ones, sorted by ID.
+// members returns all members, including absent ones, sorted by ID. Callers share the result until the table changes.
 func (t *table) members() []member.Member {
-	return t.find(math.MaxInt, func(*member.Member) bool { return true })
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if t.snapshot == nil {
+		t.snapshot = make([]member.Member, len(t.sorted))
+		for i, e := range t.sorted {
+			t.snapshot[i] = e.member
+		}
+	}
+	return t.snapshot
 }
 
 // find returns up to limit members for which keep returns true, sorted by ID.
@@ -307,7 +322,7 @@ func (t *table) size() int {
 // remove deletes a member from the table and the ring. It returns false if the member is unknown or no longer uses
 // m.Token.
 func (t *table) remove(m member.Member) bool {
-	t.mu.Lock()
+	t.lockForUpdate()
 	defer t.mu.Unlock()
 	e, ok := t.entries[m.ID]
 	if !ok || e.member.Token != m.Token {

@@ -2,6 +2,7 @@ package gossip
 
 import (
 	"log/slog"
+	"slices"
 	"testing"
 	"time"
 
@@ -15,6 +16,41 @@ func testConfig() Config {
 	cfg.ID = "self"
 	cfg.Advertise = "10.0.0.1:5946"
 	return cfg
+}
+
+// Callers share one copy of the member list. Every change replaces the copy, and leaves earlier copies unchanged.
+func TestTableSharesMembersUntilChanged(t *testing.T) {
+	now := time.Now()
+	tab := newTable(time.Minute)
+	tab.update(member.Member{ID: "self", State: member.Active}, now)
+	a := member.Member{ID: "a", State: member.Active}
+	b := member.Member{ID: "b"}
+
+	for _, step := range []struct {
+		name   string
+		change func()
+	}{
+		{"update", func() { tab.update(a, now) }},
+		{"markGone", func() { tab.markGone(a.ID, now) }},
+		{"markLeft", func() { tab.markLeft(a.ID) }},
+		{"mergeAbsent", func() { tab.mergeAbsent(absentMember{member: b}, now) }},
+		{"remove", func() { tab.remove(b) }},
+		{"expire", func() { tab.expire(now.Add(time.Hour)) }},
+	} {
+		shared := tab.members()
+		before := slices.Clone(shared)
+		if &tab.members()[0] != &shared[0] {
+			t.Errorf("members() made a second copy before %s; want one shared copy", step.name)
+		}
+
+		step.change()
+		if slices.Equal(tab.members(), before) {
+			t.Errorf("members() is unchanged after %s; want the new member list", step.name)
+		}
+		if !slices.Equal(shared, before) {
+			t.Errorf("%s modified an earlier result of members()", step.name)
+		}
+	}
 }
 
 // When a peer reports that an unreachable member has left, the member is removed from the ring. The report is ignored
