@@ -18,6 +18,8 @@ type figure struct {
 	about string
 	// runTime is roughly how long one run takes on two slow cores.
 	runTime time.Duration
+	// onlyByName excludes the benchmark unless -only selects it.
+	onlyByName bool
 	// missing, if non-nil, reports any prerequisites that this machine lacks.
 	missing func(context.Context) error
 	// measure takes one sample of each row.
@@ -120,6 +122,13 @@ func figures() []figure {
 			about:   "CPU and memory of a layer's owner while 1,000 emulated members pull it",
 			runTime: 40 * time.Second,
 			measure: measurePuppets,
+		},
+		{
+			name:       scaleFigure,
+			about:      "up to 1,000 complete nodes pull an image in virtual time; runs only if selected",
+			runTime:    45 * time.Minute,
+			onlyByName: true,
+			measure:    measureScale,
 		},
 	}
 }

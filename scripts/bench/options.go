@@ -82,7 +82,7 @@ func (o *options) choose(only string) error {
 
 func (o options) chosen() []figure {
 	if len(o.only) == 0 {
-		return figures()
+		return slices.DeleteFunc(figures(), func(f figure) bool { return f.onlyByName })
 	}
 	return slices.DeleteFunc(figures(), func(f figure) bool { return !slices.Contains(o.only, f.name) })
 }

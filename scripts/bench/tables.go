@@ -23,6 +23,7 @@ func sections() []section {
 		{"Distant registry", []string{distantFigure}},
 		{"Pulling and starting a large image", []string{"docker-pull", "first-run"}},
 		{"Failures and overload", []string{"owner-dies", "busy-hosts", "disks-stall"}},
+		{"Scaling with farm size", []string{scaleFigure}},
 		{"Resource usage", []string{"cpu", "idle", "many-blobs", "puppets"}},
 	}
 }
@@ -36,17 +37,22 @@ func sectionTables(results []*result) (string, error) {
 			continue
 		}
 
-		fmt.Fprintf(&text, "### %s\n\n", s.title)
-		if !slices.Contains(s.figures, distantFigure) {
-			fmt.Fprintln(&text, s.table(results))
-			continue
+		var intro, table string
+		var err error
+		switch s.figures[0] {
+		case distantFigure:
+			intro = distantIntro
+			table, err = distantGrid(rows)
+		case scaleFigure:
+			intro = scaleIntro
+			table, err = scaleGrid(rows)
+		default:
+			table = s.table(results)
 		}
-
-		grid, err := distantGrid(rows)
 		if err != nil {
 			return "", err
 		}
-		fmt.Fprintln(&text, distantIntro+grid)
+		fmt.Fprintf(&text, "### %s\n\n%s%s\n", s.title, intro, table)
 	}
 
 	return text.String(), nil

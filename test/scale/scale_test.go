@@ -1,0 +1,181 @@
+package scale_test
+
+import (
+	"context"
+	"encoding/json"
+	"flag"
+	"fmt"
+	"os"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/test/images"
+	"github.com/pullonce/pullonce/test/scale"
+	"github.com/pullonce/pullonce/test/simnet"
+	"github.com/pullonce/pullonce/test/testfarm"
+)
+
+var caseJSON = flag.String("case", "", "the scale.Case to measure, as `JSON`")
+
+const (
+	tag = "1"
+	// settleTime is how long a new farm is left idle, so that the owners have learned which blobs their peers hold.
+	settleTime = 45 * time.Second
+	// trailingTime is how long traffic is still counted after the last pull, so that late duplicates are included.
+	trailingTime = 2 * time.Second
+)
+
+// TestMeasure measures the case in the -case flag, and prints its scale.Result as one line of JSON.
+func TestMeasure(t *testing.T) {
+	if *caseJSON == "" {
+		t.Skip("run by make bench ONLY=scale")
+	}
+	var c scale.Case
+	testfarm.NoError(t, json.Unmarshal([]byte(*caseJSON), &c))
+
+	testfarm.TestLarge(t, func(t *testing.T) {
+		testfarm.NoError(t, json.NewEncoder(os.Stdout).Encode(startRollout(t, c).measure()))
+	})
+}
+
+// A rollout is a farm whose upstream serves the image of a scale.Case.
+type rollout struct {
+	scale.Case
+	t      *testing.T
+	farm   *testfarm.Farm
+	image  *images.Image
+	failed atomic.Int64 // number of failed pulls
+}
+
+func startRollout(t *testing.T, c scale.Case) *rollout {
+	servers := min(3, c.Hosts-1)
+	f := testfarm.Start(t, testfarm.Options{Servers: servers, Agents: c.Hosts - servers, OnDisk: true})
+
+	rate := c.LinkGbit * testfarm.Gbit
+	link := simnet.NetworkLink{Up: rate, Down: rate, Delay: simnet.LAN().Delay}
+	f.HubHost.SetNetworkLink(link)
+	for _, n := range f.Nodes {
+		n.Host.SetNetworkLink(link)
+	}
+
+	eighth := c.ImageBytes / 8
+	image := testfarm.PutImage(t, f, 1, testfarm.AppRepo, tag, 4*eighth, 3*eighth, eighth)
+	time.Sleep(settleTime)
+	return &rollout{Case: c, t: t, farm: f, image: image}
+}
+
+func (r *rollout) measure() scale.Result {
+	pullers := r.farm.Nodes
+	waves := 1
+	var victims []*testfarm.Node
+	switch r.Scenario {
+	case scale.Concurrent:
+	case scale.Waves:
+		waves = 10
+	case scale.PowerLoss:
+		victims = r.chooseVictims()
+		pullers = r.farm.Others(victims...)
+	case scale.Cached:
+		r.pullInWaves(pullers[:1], 1)
+		pullers = pullers[1:]
+		time.Sleep(settleTime)
+	default:
+		r.t.Fatalf("unknown scenario %q", r.Scenario)
+	}
+
+	before := r.traffic(pullers)
+	took := make(chan time.Duration)
+	go func() { took <- r.pullInWaves(pullers, waves) }()
+	if len(victims) > 0 {
+		r.cutPowerDuringPull(victims)
+	}
+	seconds := (<-took).Seconds()
+	time.Sleep(trailingTime)
+	after := r.traffic(pullers)
+
+	var size, maxSent int64
+	for _, layer := range r.image.Layers {
+		size += layer.Size
+	}
+	for i := range after.sent {
+		maxSent = max(maxSent, after.sent[i]-before.sent[i])
+	}
+
+	copies := func(bytes int64) float64 { return float64(bytes) / float64(size) }
+	return scale.Result{
+		Seconds:        seconds,
+		LimitSeconds:   float64(waves) * testfarm.TimeFor(size, r.LinkGbit*testfarm.Gbit).Seconds(),
+		UpstreamCopies: copies(after.upstream - before.upstream),
+		FailedPulls:    int(r.failed.Load()),
+		ReceivedCopies: copies(after.received-before.received) / float64(len(pullers)),
+		MaxSentCopies:  copies(maxSent),
+	}
+}
+
+// pullInWaves pulls the image on each of the nodes, and returns the total time.
+func (r *rollout) pullInWaves(nodes []*testfarm.Node, waves int) time.Duration {
+	start := time.Now()
+	for i := range waves {
+		var wave sync.WaitGroup
+		for _, n := range nodes[i*len(nodes)/waves : (i+1)*len(nodes)/waves] {
+			wave.Go(func() {
+				if err := testfarm.PullImageOnce(r.t.Context(), n, testfarm.AppRepo, tag); err != nil {
+					r.failed.Add(1)
+					_, _ = fmt.Fprintln(os.Stderr, "pull failed:", err)
+				}
+			})
+		}
+		wave.Wait()
+	}
+	return time.Since(start)
+}
+
+// chooseVictims returns 5% of the nodes, rounded up: the largest layer's owner, and the agents that were added last.
+func (r *rollout) chooseVictims() []*testfarm.Node {
+	count := (r.Hosts + 19) / 20
+	owner := r.farm.Owner(oci.MustDigest(r.image.Layers[0].Digest.String()))
+	others := r.farm.Others(owner)
+	return append(others[len(others)-count+1:], owner)
+}
+
+// cutPowerDuringPull starts a pull on each victim, and cuts their power when the upstream has sent half of the largest
+// layer.
+func (r *rollout) cutPowerDuringPull(victims []*testfarm.Node) {
+	var pulls sync.WaitGroup
+	defer pulls.Wait()
+	ctx, cancel := context.WithCancel(r.t.Context())
+	defer cancel()
+	for _, n := range victims {
+		pulls.Go(func() { _ = testfarm.PullImageOnce(ctx, n, testfarm.AppRepo, tag) })
+	}
+
+	largest := r.image.Layers[0]
+	for testfarm.UpstreamBytes(r.farm, largest.Digest) < largest.Size/2 && r.failed.Load() == 0 {
+		time.Sleep(time.Millisecond)
+	}
+	r.farm.CutPower(victims...)
+}
+
+// traffic holds byte counts since the farm started.
+type traffic struct {
+	upstream int64   // layer data that the upstream sent
+	received int64   // total for the pulling hosts
+	sent     []int64 // for each host in the farm
+}
+
+func (r *rollout) traffic(pullers []*testfarm.Node) traffic {
+	var total traffic
+	for _, layer := range r.image.Layers {
+		total.upstream += testfarm.UpstreamBytes(r.farm, layer.Digest)
+	}
+	for _, n := range pullers {
+		total.received += n.Host.Received()
+	}
+	for _, n := range r.farm.Nodes {
+		total.sent = append(total.sent, n.Host.Sent())
+	}
+	return total
+}
