@@ -115,7 +115,7 @@ func (n *Node) openAdmin(ctx context.Context) error {
 	cfg.Token = token
 	cfg.Audit = n.audit
 
-	pages := dashboard.New(dashboard.Parts{Farm: adminBackend{n}, Images: n.operator, IsPublic: n.isPublicImage})
+	pages := dashboard.New(dashboard.Deps{Farm: adminBackend{n}, Images: n.operator, IsPublic: n.isPublicImage})
 	newServer := func(cfg adminserver.Config) *http.Server {
 		metrics := promhttp.HandlerFor(n.metrics, promhttp.HandlerOpts{})
 		api := adminserver.New(cfg, adminBackend{n}, metrics, n.log)
@@ -185,7 +185,7 @@ func (n *Node) openMetricsServer(ctx context.Context) error {
 
 func (n *Node) openMonitor() {
 	n.audit = &adminserver.AuditLog{Path: filepath.Join(n.cfg.DataDir, auditFile), Guard: n.store.UnlessDiskHangs}
-	n.monitor = monitor.New(filepath.Join(n.cfg.DataDir, savingsFile), monitor.Parts{
+	n.monitor = monitor.New(filepath.Join(n.cfg.DataDir, savingsFile), monitor.Deps{
 		DirGuard:  n.dirGuard,
 		Status:    adminBackend{n}.baseStatus,
 		Members:   n.gossip.Members,

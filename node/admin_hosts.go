@@ -86,7 +86,7 @@ func (n *Node) drainAt(ctx context.Context, id string, action drain.Action) (dra
 }
 
 func (n *Node) openHosts() {
-	n.hosts = hosts.New(n.cfg.Hosts, hosts.Parts{
+	n.hosts = hosts.New(n.cfg.Hosts, hosts.Deps{
 		Self:      n.gossip.Self(),
 		Gossip:    n.gossip,
 		Settings:  hostSettings{n},

@@ -142,7 +142,7 @@ func (o adminBackend) hostedStatus() *adminapi.Hosted {
 	n := o.n
 	s := n.replicas.Stats()
 	content := n.catalog.Local()
-	isOpen := n.allowsAnonymousWrites() && len(content.Setting(access.RightsKey)) == 0
+	isOpen := n.allowsAnonymousWrites() && len(content.Setting(access.PermissionsKey)) == 0
 	usage := n.store.Usage()
 	freeWithoutCache := usage.FreeBytes + usage.Bytes - usage.HostedBytes
 
@@ -177,7 +177,8 @@ func (n *Node) hostedAlarms() []string {
 		}
 	}
 
-	if n.server && access.CheckRights(n.cfg.Hosted.Prefix, n.catalog.Local().Setting(access.RightsKey)) != nil {
+	if n.server &&
+		access.CheckPermissions(n.cfg.Hosted.Prefix, n.catalog.Local().Setting(access.PermissionsKey)) != nil {
 		alarms = append(alarms,
 			"requests for hosted images are denied because the stored permissions are invalid: "+
 				"start each match pattern with "+

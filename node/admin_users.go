@@ -41,7 +41,7 @@ func (o adminBackend) SetUsers(ctx context.Context, htpasswd []byte) error {
 	}
 
 	// Store the permissions first, because authentication is not enforced without them.
-	err = o.apply(ctx, catalog.SwapSetting{Key: access.RightsKey, Value: []byte(access.DefaultRights)})
+	err = o.apply(ctx, catalog.SwapSetting{Key: access.PermissionsKey, Value: []byte(access.DefaultPermissions)})
 	if err != nil && !errors.Is(err, catalog.ErrChanged) { // ErrChanged means that permissions already exist
 		return err
 	}
@@ -70,17 +70,17 @@ func (o adminBackend) RemoveUser(ctx context.Context, name string) error {
 
 // Permissions returns the farm's permissions document, or nil if access control is disabled.
 func (o adminBackend) Permissions(ctx context.Context) ([]byte, error) {
-	document, err := o.n.catalog.Setting(ctx, access.RightsKey, false)
+	document, err := o.n.catalog.Setting(ctx, access.PermissionsKey, false)
 	return document, o.adminError(err)
 }
 
 // SetPermissions replaces the farm's permissions document. An empty document disables access control. It returns
 // adminapi.ErrInvalid if the document is invalid.
 func (o adminBackend) SetPermissions(ctx context.Context, document []byte) error {
-	if err := access.CheckRights(o.n.cfg.Hosted.Prefix, document); err != nil {
+	if err := access.CheckPermissions(o.n.cfg.Hosted.Prefix, document); err != nil {
 		return fmt.Errorf("%w: %w", adminapi.ErrInvalid, err)
 	}
-	return o.apply(ctx, catalog.SetSetting{Key: access.RightsKey, Value: document})
+	return o.apply(ctx, catalog.SetSetting{Key: access.PermissionsKey, Value: document})
 }
 
 // apply commits an operator's action to the catalog, and returns an error if the commit fails or the action is

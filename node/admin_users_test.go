@@ -38,7 +38,7 @@ func TestRestoreKeepsUsersAndPermissions(t *testing.T) {
 	var attacker sync.WaitGroup
 	attacker.Go(func() { // Watch for a moment in which no permission rules are in effect.
 		for ctx.Err() == nil {
-			if got, err := backend.n.catalog.Setting(ctx, access.RightsKey, true); err == nil && len(got) == 0 {
+			if got, err := backend.n.catalog.Setting(ctx, access.PermissionsKey, true); err == nil && len(got) == 0 {
 				t.Error("permission rules were empty during the restore; want them to stay in effect")
 				return
 			}

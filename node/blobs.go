@@ -61,7 +61,7 @@ func (n *Node) openTransfer(self member.Member) (err error) {
 	}
 
 	n.cfg.Tracker.Self = self
-	n.tracker, err = tracker.New(n.cfg.Tracker, tracker.Parts{
+	n.tracker, err = tracker.New(n.cfg.Tracker, tracker.Deps{
 		Peers:       n.network,
 		Store:       n.store,
 		Members:     n.directory,
@@ -74,7 +74,7 @@ func (n *Node) openTransfer(self member.Member) (err error) {
 	}
 
 	n.cfg.Transfer.Self = self
-	n.transfers, err = transfer.New(n.cfg.Transfer, transfer.Parts{
+	n.transfers, err = transfer.New(n.cfg.Transfer, transfer.Deps{
 		Store:       n.store,
 		Peers:       n.network,
 		Tracker:     n.tracker,
@@ -89,7 +89,7 @@ func (n *Node) openTransfer(self member.Member) (err error) {
 }
 
 func (n *Node) openMirror() {
-	n.mirror = mirror.New(n.cfg.Mirror, mirror.Parts{
+	n.mirror = mirror.New(n.cfg.Mirror, mirror.Deps{
 		Store:       n.store,
 		Upstreams:   n.upstreams,
 		Owners:      n.tracker,

@@ -35,7 +35,7 @@ func (n *Node) attachCatalog() (err error) {
 		hasSearched = n.gossip.HasSearched
 	}
 
-	n.catalog, err = catalog.Open(cfg, catalog.Parts{
+	n.catalog, err = catalog.Open(cfg, catalog.Deps{
 		Farm:              n.gossip,
 		DiscoveryDone:     hasSearched,
 		Authorizer:        n.authority,
@@ -60,7 +60,7 @@ func (n *Node) attachCatalog() (err error) {
 	})
 	n.onStop = append(n.onStop, n.catalog.StepDown) // hand off leadership so that pushes need not wait for an election
 	if n.server {
-		n.drainParts.CanLose = n.catalogCanLoseThisNode
+		n.drainDeps.CanLose = n.catalogCanLoseThisNode
 	}
 	return nil
 }

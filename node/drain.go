@@ -8,14 +8,14 @@ import (
 )
 
 // openDrain creates the drainer. It must be called after the attach functions, which add their drain hooks to
-// n.drainParts.
+// n.drainDeps.
 func (n *Node) openDrain() {
-	parts := n.drainParts
-	parts.Leave = n.leaveRing
-	parts.Rejoin = n.rejoinRing
-	parts.Idle = n.transfers.Idle
-	parts.Grace = n.cfg.StopGrace
-	n.drainer = drain.New(parts, n.log)
+	deps := n.drainDeps
+	deps.Leave = n.leaveRing
+	deps.Rejoin = n.rejoinRing
+	deps.Idle = n.transfers.Idle
+	deps.Grace = n.cfg.StopGrace
+	n.drainer = drain.New(deps, n.log)
 	n.drainer.Register(n.peerServer)
 }
 

@@ -14,7 +14,7 @@ import (
 // attachFastStart adds the components that unpack layers and send them to the local snapshotter.
 func (n *Node) attachFastStart() {
 	images := n.mirror.Images()
-	n.unpacker = unpack.New(unpack.Parts{
+	n.unpacker = unpack.New(unpack.Deps{
 		Self:     n.self,
 		Store:    n.store,
 		TempDir:  n.cfg.DataDir,
@@ -27,7 +27,7 @@ func (n *Node) attachFastStart() {
 		Metrics:  n.metrics,
 	}, n.log)
 
-	n.layers = faststart.NewSender(faststart.Parts{
+	n.layers = faststart.NewSender(faststart.Deps{
 		Names:    n.cfg.Registry.Names,
 		Listen:   n.cfg.Registry.Listen,
 		Exclude:  n.cfg.FastStartExclude,

@@ -26,7 +26,7 @@ func (n *Node) attachHosted() error {
 	n.guard = hosted.OpenCatalogGuard(n.cfg.DataDir, n.dirGuard, n.store, n.log)
 
 	var err error
-	n.replicas, err = replicas.New(n.cfg.Replicas, replicas.Parts{
+	n.replicas, err = replicas.New(n.cfg.Replicas, replicas.Deps{
 		Store:     n.store,
 		Catalog:   replicasCatalog{n.catalog, n.guard},
 		Changed:   n.tracker.BlobChanged,
@@ -38,7 +38,7 @@ func (n *Node) attachHosted() error {
 		return err
 	}
 
-	n.hosted = hosted.New(n.cfg.Hosted, hosted.Parts{
+	n.hosted = hosted.New(n.cfg.Hosted, hosted.Deps{
 		Store:     n.store,
 		Catalog:   n.catalog,
 		Replicas:  n.replicas,
@@ -54,7 +54,7 @@ func (n *Node) attachHosted() error {
 	n.replicas.Register(n.peerServer)
 	n.metrics.MustRegister(replicasCollector(n.replicas))
 	if n.server {
-		n.drainParts.HandOver = n.replicas.HandOver
+		n.drainDeps.HandOver = n.replicas.HandOver
 		n.tasks = append(n.tasks, n.replicas.Run, n.hosted.Run,
 			func(ctx context.Context) error { return n.guard.Run(ctx, n.catalog) })
 	}
@@ -64,7 +64,7 @@ func (n *Node) attachHosted() error {
 // newPushHandler returns the handler for pushes. An agent forwards pushes to a server. A server handles pushes itself,
 // but forwards requests that continue another server's upload.
 func (n *Node) newPushHandler() *pushapi.Handler {
-	servers := relay.NewClient(relay.Parts{
+	servers := relay.NewClient(relay.Deps{
 		Zone:    n.cfg.Zone,
 		Members: n.directory.Others,
 		Conn:    n.conn,

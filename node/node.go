@@ -72,9 +72,9 @@ type Node struct {
 	drainer   *drain.Drainer
 
 	// Hooks registered by the attach functions.
-	tasks      []func(context.Context) error
-	onStop     []func() // called before the servers stop
-	drainParts drain.Parts
+	tasks     []func(context.Context) error
+	onStop    []func() // called before the servers stop
+	drainDeps drain.Deps
 
 	// Feature and admin components.
 	catalog   *catalog.Catalog

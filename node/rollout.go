@@ -23,14 +23,14 @@ func (n *Node) attachRollout() {
 	cfg.MaxKept = n.cfg.Store.MaxHosted
 	cfg.Bearer = n.cfg.MirrorAuth == MirrorAuthBearer
 
-	n.pins = rollout.NewPins(*cfg, rollout.PinsParts{
+	n.pins = rollout.NewPins(*cfg, rollout.PinsDeps{
 		Store:   n.store,
 		Catalog: n.catalog,
 		Members: n.gossip,
 		Joined:  n.directory.waitJoined,
 	}, n.log)
 
-	n.rollout = rollout.New(n.cfg.Rollout, n.pins, rollout.Parts{
+	n.rollout = rollout.New(n.cfg.Rollout, n.pins, rollout.Deps{
 		Store:       n.store,
 		Catalog:     n.catalog,
 		Hosted:      n.hosted,

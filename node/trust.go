@@ -30,7 +30,7 @@ func (n *Node) openTrust() (err error) {
 	cfg.DirGuard = n.dirGuard
 	cfg.HasJoin = len(n.cfg.Gossip.Seeds) > 0
 
-	n.trust, err = trust.Open(cfg, trust.Parts{
+	n.trust, err = trust.Open(cfg, trust.Deps{
 		Network:       n.cfg.Network,
 		Others:        func(keep func(*member.Member) bool) []member.Member { return n.directory.findOthers(keep) },
 		JoinAddresses: n.joinAddresses,

@@ -83,7 +83,7 @@ func newMirror(t *testing.T, url string, plan mirror.Policy) *mirror.Mirror {
 
 	joined := make(chan struct{})
 	close(joined)
-	m := mirror.New(cfg, mirror.Parts{
+	m := mirror.New(cfg, mirror.Deps{
 		Store:     store,
 		Upstreams: upstreams,
 		Owners:    singleNode{},

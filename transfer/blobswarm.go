@@ -221,7 +221,7 @@ func (s *blobSwarm) check() {
 	case s.demand.closeIfIdle(idleFor):
 		s.life.stop(errAbandoned)
 	case s.local.isWhole():
-	case s.store.IsFrozen():
+	case s.store.IsPersistentlyHung():
 		_ = s.local.checkDisk(errDiskHung)
 	case s.state == reading:
 		s.checkNeighbours(x)

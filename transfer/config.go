@@ -54,8 +54,8 @@ func (c Config) Validate() error {
 	return errors.Join(errs...)
 }
 
-// Parts are the dependencies of a Manager.
-type Parts struct {
+// Deps holds the dependencies of a Manager.
+type Deps struct {
 	Store    *blobstore.Store
 	Peers    *peers.Network
 	Tracker  *tracker.Tracker

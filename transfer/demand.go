@@ -41,7 +41,7 @@ func newDemand(hosted func(oci.Repository) bool, onWanted func()) *demand {
 // add registers a user and reports whether it succeeded. On success, the caller must later call release. It fails if
 // the demand is closed, or if w needs a fetch and every repository and token has already failed. The caller must then
 // start a new swarm.
-func (d *demand) add(w Want) bool {
+func (d *demand) add(w BlobRequest) bool {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	allRejected := len(d.accesses) > 0 && d.rejected >= len(d.accesses)

@@ -14,7 +14,7 @@
 //
 //   - Handle and registration represent its users: a local client and a peer, respectively.
 //   - blobSwarm runs the state machine and starts the components below.
-//   - ingest.Reader downloads missing pieces from the upstream; parentCall registers with a peer.
+//   - ingest.Reader downloads missing pieces from the upstream; parentRegistration registers with a peer.
 //   - localBlob is the node's copy of the blob. Its exchange.Exchange transfers the pieces of one piece list, and its
 //     content holds the partial or whole file.
 //   - demand tracks who needs the blob, rootPath tracks the path to the root, and lifetime records why the swarm

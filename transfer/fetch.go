@@ -44,7 +44,7 @@ func (s *blobSwarm) fetch(ctx context.Context) error {
 
 	localOnly := false
 	for !s.local.isWhole() {
-		request.Without = s.blocklist.nodesFor(s.digest)
+		request.Excluded = s.blocklist.nodesFor(s.digest)
 		request.Hosted = s.demand.IsHosted()
 		request.Owner = s.thisNode
 		if !localOnly {
@@ -107,7 +107,7 @@ func (s *blobSwarm) fetchFrom(ctx context.Context, m member.Member, without []st
 	}
 
 	token, tokenErr := s.pullToken(ctx, s.demand.Access())
-	call := &parentCall{
+	call := &parentRegistration{
 		resources: s.resources,
 		parent:    m,
 		life:      s.life,
@@ -152,7 +152,7 @@ func (s *blobSwarm) fetchLocally(ctx context.Context, a search.Attempt) error {
 	claim, err := s.tracker.Claim(ctx, tracker.ClaimRequest{
 		Digest:    s.digest,
 		HasPieces: s.local.current() != nil,
-		Without:   a.Without,
+		Excluded:  a.Excluded,
 		Final:     a.Final,
 		QueryAll:  s.demand.IsHosted(),
 		Avoid:     slices.Concat(s.blocklist.nodesFor(s.digest), a.Stalled),

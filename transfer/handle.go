@@ -23,7 +23,7 @@ import (
 // the Handle leaves the swarm and streams the remaining data without storing it.
 type Handle struct {
 	manager *Manager
-	want    Want
+	want    BlobRequest
 	swarm   *blobSwarm   // nil when through is set
 	through *passThrough // nil while the blob comes from its swarm
 	reader  *blobReader  // nil until the first write
@@ -115,7 +115,8 @@ func (h *Handle) Done(ctx context.Context) error {
 	})
 }
 
-// Stored blocks until the store has committed or rejected the blob. It may be called only if Want.Ahead was set.
+// Stored blocks until the store has committed or rejected the blob. It may be called only if BlobRequest.Prefetch was
+// set.
 func (h *Handle) Stored(ctx context.Context) error {
 	return h.do(ctx, func(ctx context.Context) error { return h.swarm.life.await(ctx, h.swarm.stored) })
 }

@@ -38,15 +38,15 @@ type Manager struct {
 }
 
 // New returns a Manager, which does nothing until Run is called.
-func New(cfg Config, parts Parts, log *slog.Logger) (*Manager, error) {
+func New(cfg Config, deps Deps, log *slog.Logger) (*Manager, error) {
 	if err := cfg.Validate(); err != nil {
 		return nil, err
 	}
 
-	r := newResources(cfg, parts, log)
+	r := newResources(cfg, deps, log)
 	return &Manager{
 		resources:         r,
-		setImpaired:       parts.SetImpaired,
+		setImpaired:       deps.SetImpaired,
 		passThroughBudget: semaphore.NewWeighted(cfg.Budget),
 		started:           make(chan struct{}, 1),
 		running:           make(chan struct{}),
@@ -98,12 +98,12 @@ func (mgr *Manager) closeUnused() {
 	mgr.peers.CloseUnused(func(address string) bool { return used[address] })
 }
 
-// A Want describes a request for a blob.
-type Want struct {
+// A BlobRequest describes a request for a blob.
+type BlobRequest struct {
 	Repository oci.Repository
 	Digest     oci.Digest
 	Size       int64 // size in bytes from the manifest; 0 if unknown
-	Ahead      bool  // prefetch; yields to blobs that clients are waiting for
+	Prefetch   bool  // prefetch; yields to blobs that clients are waiting for
 	// Anonymous indicates that the client has no credentials. The download is then limited to content that any client
 	// may access.
 	Anonymous bool
@@ -116,7 +116,7 @@ type Want struct {
 	token     string // pull token sent by the peer
 }
 
-func (w Want) access() ingest.Access {
+func (w BlobRequest) access() ingest.Access {
 	return ingest.Access{
 		Repository:    w.Repository,
 		Node:          w.node,
@@ -128,14 +128,14 @@ func (w Want) access() ingest.Access {
 
 // passesThrough reports whether a blob that the disk rejects may be streamed without being stored. Prefetches and
 // requests from peers do not qualify.
-func (w Want) passesThrough() bool { return !w.Ahead && w.node == "" }
+func (w BlobRequest) passesThrough() bool { return !w.Prefetch && w.node == "" }
 
 // Get starts or joins the fetch of a blob and returns a Handle for reading it. It does not block. The caller must close
 // the Handle; the fetch continues for timing.Linger after the last Handle is closed.
 //
-// Get returns ErrStopped if the Manager is not running, and blobstore.ErrNotStored for a prefetch (Want.Ahead) if the
-// disk is frozen or recently rejected the blob.
-func (mgr *Manager) Get(w Want) (*Handle, error) {
+// Get returns ErrStopped if the Manager is not running, and blobstore.ErrNotStored for a prefetch
+// (BlobRequest.Prefetch) if the disk is frozen or recently rejected the blob.
+func (mgr *Manager) Get(w BlobRequest) (*Handle, error) {
 	s, err := mgr.swarm(w)
 	if errors.Is(err, blobstore.ErrNotStored) && w.passesThrough() {
 		return &Handle{manager: mgr, want: w, through: newPassThrough(mgr, w)}, nil
@@ -148,7 +148,7 @@ func (mgr *Manager) Get(w Want) (*Handle, error) {
 
 // swarm adds the caller as a user of the blob's swarm and returns the swarm. It starts a new swarm if necessary. The
 // caller must call demand.release when done.
-func (mgr *Manager) swarm(w Want) (s *blobSwarm, err error) {
+func (mgr *Manager) swarm(w BlobRequest) (s *blobSwarm, err error) {
 	mgr.mu.Lock()
 	defer mgr.mu.Unlock()
 	s = mgr.latest[w.Digest]
@@ -158,14 +158,14 @@ func (mgr *Manager) swarm(w Want) (s *blobSwarm, err error) {
 		}
 	}
 
-	if !w.Ahead && !w.serveOnly {
+	if !w.Prefetch && !w.serveOnly {
 		s.demand.markWanted()
 	}
 	return s, nil
 }
 
 // startSwarm starts a swarm with w as its first user. The caller holds mu.
-func (mgr *Manager) startSwarm(w Want) (*blobSwarm, error) {
+func (mgr *Manager) startSwarm(w BlobRequest) (*blobSwarm, error) {
 	if mgr.ctx == nil || mgr.ctx.Err() != nil {
 		return nil, fmt.Errorf("get %s: %w", w.Digest, ErrStopped)
 	}
@@ -198,7 +198,7 @@ func (mgr *Manager) startSwarm(w Want) (*blobSwarm, error) {
 
 // checkStorable returns blobstore.ErrNotStored if the disk is frozen or recently rejected the blob.
 func (mgr *Manager) checkStorable(d oci.Digest) error {
-	if mgr.store.IsFrozen() {
+	if mgr.store.IsPersistentlyHung() {
 		return errDiskHung
 	}
 	if _, err := mgr.store.Stat(d); err != nil && mgr.unstorable.Has(d) {

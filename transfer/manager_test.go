@@ -63,6 +63,6 @@ func newManager(tb testing.TB, size int, disk *baddisk.Disk) (_ *Manager, farm *
 	store := must(blobstore.Open(storeConfig, log))
 	tb.Cleanup(func() { _ = store.Close() })
 
-	owners := must(tracker.New(tracker.Config{Self: cfg.Self}, tracker.Parts{Peers: network, Members: farm}, log))
-	return must(New(cfg, Parts{Store: store, Peers: network, Tracker: owners, Members: farm}, log)), farm
+	owners := must(tracker.New(tracker.Config{Self: cfg.Self}, tracker.Deps{Peers: network, Members: farm}, log))
+	return must(New(cfg, Deps{Store: store, Peers: network, Tracker: owners, Members: farm}, log)), farm
 }

@@ -27,7 +27,7 @@ const blockSize = 1 << 20
 // receives the last piece only if the digest matches.
 type passThrough struct {
 	manager *Manager
-	want    Want
+	want    BlobRequest
 	list    *piece.List // nil until the size is known
 	// swarmClosed is set if the client started reading from a swarm. It is closed once that swarm has closed its files.
 	swarmClosed <-chan struct{}
@@ -49,7 +49,7 @@ type chunk struct {
 	sender string // "" for the upstream
 }
 
-func newPassThrough(mgr *Manager, w Want) *passThrough {
+func newPassThrough(mgr *Manager, w BlobRequest) *passThrough {
 	mgr.traffic.PassedThrough.Add(1)
 	return &passThrough{manager: mgr, want: w, index: -1}
 }
@@ -233,7 +233,7 @@ func (p *passThrough) fetch(ctx context.Context, off, n int64) (chunk, error) {
 			}
 			return first.keep(p.openUpstream(ctx, off, n))
 		},
-		Without:  avoided,
+		Excluded: avoided,
 		Hosted:   hosted,
 		Impaired: true,
 	})
@@ -298,7 +298,7 @@ func (p *passThrough) close() {
 
 // readInOrder returns n bytes at offset off for a peer that cannot store the blob. It fetches the entire blob if
 // necessary.
-func (mgr *Manager) readInOrder(ctx context.Context, w Want, off, n int64) (chunk, error) {
+func (mgr *Manager) readInOrder(ctx context.Context, w BlobRequest, off, n int64) (chunk, error) {
 	if c, err := mgr.readStored(ctx, w.Digest, off, n); err == nil {
 		return c, nil
 	}
@@ -323,7 +323,7 @@ func (mgr *Manager) readInOrder(ctx context.Context, w Want, off, n int64) (chun
 
 // readStored returns up to n bytes at offset off from a whole blob in the store.
 func (mgr *Manager) readStored(ctx context.Context, d oci.Digest, off, n int64) (chunk, error) {
-	if mgr.store.IsFrozen() {
+	if mgr.store.IsPersistentlyHung() {
 		return chunk{}, errDiskHung
 	}
 

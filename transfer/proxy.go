@@ -14,14 +14,14 @@ import (
 	"github.com/pullonce/pullonce/transfer/ingest"
 )
 
-// proxy implements ingest.Parts.Proxy.
+// proxy implements ingest.Deps.Proxy.
 func (r *resources) proxy() ingest.OpenFunc {
 	m, ok := r.egressProxy()
 	if !ok {
 		return nil
 	}
 	return func(ctx context.Context, a ingest.Access, d oci.Digest, off, n int64) (ingest.Body, error) {
-		w := Want{Repository: a.Repository, Digest: d, Anonymous: a.Anonymous, node: a.Node, token: a.Token}
+		w := BlobRequest{Repository: a.Repository, Digest: d, Anonymous: a.Anonymous, node: a.Node, token: a.Token}
 		return r.openViaProxy(ctx, m, w, off, n)
 	}
 }
@@ -52,7 +52,7 @@ func (r *resources) egressProxy() (proxy member.Member, ok bool) {
 
 // openViaProxy is like ingest.Upstream.Blob, but sends the requests through the given proxy node.
 func (r *resources) openViaProxy(
-	ctx context.Context, proxy member.Member, w Want, off, n int64,
+	ctx context.Context, proxy member.Member, w BlobRequest, off, n int64,
 ) (ingest.Body, error) {
 	reader := &proxyReader{off: off, end: off + n}
 	if n < 0 {

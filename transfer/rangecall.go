@@ -33,7 +33,7 @@ func (f *firstChunk) keep(c chunk, err error) error {
 
 // requestRange requests n bytes at off from a peer. See search.Request.Remote for the errors.
 func (r *resources) requestRange(
-	ctx context.Context, m member.Member, w Want, mode transferpb.RangeRequest_Mode, off, n int64,
+	ctx context.Context, m member.Member, w BlobRequest, mode transferpb.RangeRequest_Mode, off, n int64,
 ) (chunk, error) {
 	conn, err := r.conn(m)
 	if err != nil {
@@ -117,7 +117,7 @@ func (mgr *Manager) readRange(ctx context.Context, q *transferpb.RangeRequest) (
 		return chunk{}, errInvalidRange
 	}
 
-	w := Want{Repository: repo, Digest: d, Size: max(0, q.GetSize()), node: q.GetNode(), token: q.GetToken()}
+	w := BlobRequest{Repository: repo, Digest: d, Size: max(0, q.GetSize()), node: q.GetNode(), token: q.GetToken()}
 	switch mode := q.GetMode(); {
 	case mode == transferpb.RangeRequest_MODE_IN_ORDER:
 		return mgr.readInOrder(ctx, w, off, n)
@@ -129,7 +129,7 @@ func (mgr *Manager) readRange(ctx context.Context, q *transferpb.RangeRequest) (
 }
 
 // readUnstored reads up to n bytes at offset off directly from the upstream, without storing them.
-func (mgr *Manager) readUnstored(ctx context.Context, w Want, off, n int64) (chunk, error) {
+func (mgr *Manager) readUnstored(ctx context.Context, w BlobRequest, off, n int64) (chunk, error) {
 	body, err := mgr.upstreams.Open(ctx, w.access(), w.Digest, off, n)
 	if err != nil {
 		return chunk{}, err

@@ -16,7 +16,7 @@ import (
 //
 // If ok is false, the caller must use Get instead. This happens if the farm may have the blob or this node cannot
 // download the range.
-func (mgr *Manager) OpenColdRange(ctx context.Context, w Want, off, n int64) (_ io.ReadCloser, ok bool) {
+func (mgr *Manager) OpenColdRange(ctx context.Context, w BlobRequest, off, n int64) (_ io.ReadCloser, ok bool) {
 	defer progress.From(ctx).Open(timing.StallTimeout)()
 	if !mgr.mayReadRanges(w.Repository) || !mgr.isCold(ctx, w.Digest) {
 		return nil, false

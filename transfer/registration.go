@@ -111,11 +111,11 @@ func (mgr *Manager) swarmFor(
 		mgr.blocklist.unable.Add(blobNode{d, q.GetNode().GetId()})
 	}
 
-	s, err = mgr.swarm(Want{
+	s, err = mgr.swarm(BlobRequest{
 		Repository:    repo,
 		Digest:        d,
 		Size:          max(0, q.GetSize()),
-		Ahead:         q.GetAhead(),
+		Prefetch:      q.GetAhead(),
 		LikelyPrivate: q.GetLikelyPrivate(),
 		node:          q.GetNode().GetId(),
 		token:         q.GetToken(),

@@ -47,26 +47,26 @@ type resources struct {
 	buffers   piece.Buffers
 }
 
-func newResources(cfg Config, parts Parts, log *slog.Logger) *resources {
+func newResources(cfg Config, deps Deps, log *slog.Logger) *resources {
 	r := &resources{
 		cfg:         cfg,
-		store:       parts.Store,
-		peers:       parts.Peers,
-		members:     parts.Members,
+		store:       deps.Store,
+		peers:       deps.Peers,
+		members:     deps.Members,
 		log:         log,
-		tracker:     parts.Tracker,
-		hosted:      parts.Hosted,
-		credentials: parts.Credentials,
-		connections: parts.Connections,
+		tracker:     deps.Tracker,
+		hosted:      deps.Hosted,
+		credentials: deps.Credentials,
+		connections: deps.Connections,
 		trials:      trialGate{sem: semaphore.NewWeighted(1)},
 		diskFailed:  make(chan struct{}, 1),
-		blocklist:   newBlocklist(parts.Tracker),
+		blocklist:   newBlocklist(deps.Tracker),
 		unstorable:  recent.NewSet[oci.Digest](timing.HintTTL),
 		traffic:     traffic.New(cfg.Self.Zone),
 	}
 
-	r.upstreams = ingest.New(cfg.Budget, ingest.Parts{
-		Upstream:    parts.Upstream,
+	r.upstreams = ingest.New(cfg.Budget, ingest.Deps{
+		Upstream:    deps.Upstream,
 		Connections: r.connectionsTo,
 		Proxy:       r.proxy,
 		Buffers:     &r.buffers,
@@ -75,7 +75,7 @@ func newResources(cfg Config, parts Parts, log *slog.Logger) *resources {
 
 	r.exchanges = exchange.NewResources(
 		exchange.Config{Self: cfg.Self, Outstanding: cfg.Outstanding, UploadSlots: cfg.UploadSlots, Budget: cfg.Budget},
-		exchange.Parts{
+		exchange.Deps{
 			Peers:         r.peers,
 			Lookup:        r.members.Lookup,
 			Buffers:       &r.buffers,
@@ -181,7 +181,7 @@ func (r *resources) pullToken(ctx context.Context, a ingest.Access) (string, err
 	return r.credentials.PullToken(ctx, a.Repository)
 }
 
-// connectionsTo returns the limit on concurrent range requests per blob in repo. See Parts.Connections for the meaning
+// connectionsTo returns the limit on concurrent range requests per blob in repo. See Deps.Connections for the meaning
 // of zero and negative results.
 func (r *resources) connectionsTo(repo oci.Repository) int {
 	if r.connections == nil {

@@ -138,7 +138,7 @@ func (mgr *Manager) servingSwarm(ctx context.Context, digest string) *blobSwarm 
 			return nil
 		}
 
-		s, err = mgr.swarm(Want{Digest: d, serveOnly: true})
+		s, err = mgr.swarm(BlobRequest{Digest: d, serveOnly: true})
 		if err != nil {
 			return nil
 		}

@@ -88,7 +88,7 @@ func (s *blobSwarm) replacedNodes(a search.Attempt) []string {
 	}
 
 	var ids []string
-	if owner := s.members.View().Owner(s.digest); slices.Contains(a.Without, owner) {
+	if owner := s.members.View().Owner(s.digest); slices.Contains(a.Excluded, owner) {
 		ids = append(ids, owner)
 	}
 	if chain, _ := s.rootPath.chain(); len(chain) > 0 {

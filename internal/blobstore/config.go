@@ -33,8 +33,8 @@ type Config struct {
 	// HangTimeout is how long a disk operation may block before the store suspects a hang. The disk is considered hung
 	// if a test write also blocks. The default is 3 s.
 	HangTimeout time.Duration
-	// FreezeTimeout is how long the disk must remain hung before Store.IsFrozen reports true. The default is 30 s,
-	// because a busy disk can stall for several seconds and then recover.
+	// FreezeTimeout is how long the disk must remain hung before Store.IsPersistentlyHung reports true. The default is
+	// 30 s, because a busy disk can stall for several seconds and then recover.
 	FreezeTimeout time.Duration
 	Syscalls      disk.Syscalls // replaced in tests; default disk.Kernel
 

@@ -54,12 +54,12 @@ func TestDiskHangFailsUploadsButDelaysDownloads(t *testing.T) {
 		}()
 
 		time.Sleep(26 * time.Second)
-		if !s.Unwritable() || s.IsFrozen() {
-			t.Errorf("after a 29s disk hang, Unwritable = %v and IsFrozen = %v; want unwritable but not yet frozen",
-				s.Unwritable(), s.IsFrozen())
+		if !s.Unwritable() || s.IsPersistentlyHung() {
+			t.Errorf("after a 29s disk hang, Unwritable = %v and IsPersistentlyHung = %v; want true and false",
+				s.Unwritable(), s.IsPersistentlyHung())
 		}
-		if time.Sleep(time.Second); !s.IsFrozen() {
-			t.Error("IsFrozen() = false after the disk hung for 30s; want true")
+		if time.Sleep(time.Second); !s.IsPersistentlyHung() {
+			t.Error("IsPersistentlyHung() = false after the disk hung for 30s; want true")
 		}
 		if alarm := s.Usage().Alarm; !strings.Contains(alarm, "is unresponsive") {
 			t.Errorf("Alarm = %q; want it to report an unresponsive disk", alarm)

@@ -185,9 +185,9 @@ func (s *Store) Close() error {
 // fail, and I/O on partial blobs blocks.
 func (s *Store) IsHung() bool { return s.dir.IsHung() }
 
-// IsFrozen reports whether the disk has been hung for at least Config.FreezeTimeout, in which case callers should stop
-// waiting for it. It never blocks.
-func (s *Store) IsFrozen() bool { return s.dir.HasHungFor(s.cfg.FreezeTimeout) }
+// IsPersistentlyHung reports whether the disk has been hung for at least Config.FreezeTimeout, in which case callers
+// should stop waiting for it. It never blocks.
+func (s *Store) IsPersistentlyHung() bool { return s.dir.HasHungFor(s.cfg.FreezeTimeout) }
 
 // TimeWrite measures how long it takes to write n bytes. It blocks while the disk is hung.
 func (s *Store) TimeWrite(n int) (time.Duration, error) { return s.dir.TimeWrite(partialDir, n) }

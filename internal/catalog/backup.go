@@ -36,7 +36,7 @@ func hasSetAside(cfg Config) bool {
 	return hasBackup || exists(setAsideMarkerFile)
 }
 
-// Backup writes the entire catalog and the result of Parts.Attachment to w, in the format that Restore reads. The
+// Backup writes the entire catalog and the result of Deps.Attachment to w, in the format that Restore reads. The
 // backup includes every write acknowledged before the call. Backup returns ErrNoQuorum if there is no leader, and
 // oci.ErrDenied if this node is an agent.
 func (c *Catalog) Backup(ctx context.Context, w io.Writer) error {
@@ -46,8 +46,8 @@ func (c *Catalog) Backup(ctx context.Context, w io.Writer) error {
 	}
 
 	var attachment []byte
-	if c.parts.Attachment != nil {
-		attachment = c.parts.Attachment()
+	if c.deps.Attachment != nil {
+		attachment = c.deps.Attachment()
 	}
 
 	_, err = r.machine.View().BackupOf(r.catalog, attachment).WriteTo(w)
@@ -90,7 +90,7 @@ func (c *Catalog) awaitCatchUp(ctx context.Context) (*replica, error) {
 	}
 
 	// Allow time for a heartbeat, because a follower only receives the commit index with the leader's next message.
-	catchingUp, cancel := c.parts.Latency.WithTimeout(ctx, c.cfg.Heartbeat+c.cfg.QuorumTimeout)
+	catchingUp, cancel := c.deps.Latency.WithTimeout(ctx, c.cfg.Heartbeat+c.cfg.QuorumTimeout)
 	defer cancel()
 	return r, r.awaitIndex(catchingUp, index)
 }

@@ -138,7 +138,7 @@ func (c *Catalog) moveTo(ctx context.Context, catalog string) error {
 // If Config.Expect is greater than 1, all live servers must agree that this server has the lowest ID. Agreement is
 // needed because newly started servers may have different views of the farm.
 func (c *Catalog) mayBootstrap() error {
-	if c.parts.DiscoveryDone != nil && !c.parts.DiscoveryDone() {
+	if c.deps.DiscoveryDone != nil && !c.deps.DiscoveryDone() {
 		return errors.New("this server is still looking for its farm")
 	}
 

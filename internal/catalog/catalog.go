@@ -23,7 +23,7 @@ type Catalog struct {
 	state.Reader // queries the leader or, for stale reads, any server
 
 	cfg     Config
-	parts   Parts
+	deps    Deps
 	log     *slog.Logger
 	metrics requestMetrics
 	members *members // the other servers and their latest replies
@@ -63,7 +63,7 @@ var (
 
 // Open reads the node's identity from cfg.Dir, which it creates if necessary. It starts no goroutines; the caller must
 // call Run or Close.
-func Open(cfg Config, parts Parts, log *slog.Logger) (*Catalog, error) {
+func Open(cfg Config, deps Deps, log *slog.Logger) (*Catalog, error) {
 	if err := cfg.Validate(); err != nil {
 		return nil, err
 	}
@@ -76,29 +76,29 @@ func Open(cfg Config, parts Parts, log *slog.Logger) (*Catalog, error) {
 		return nil, fmt.Errorf("open catalog: %w", err)
 	}
 
-	if parts.Latency == nil {
-		parts.Latency = &latency.Meter{}
+	if deps.Latency == nil {
+		deps.Latency = &latency.Meter{}
 	}
-	if parts.AnnounceWritten == nil {
-		parts.AnnounceWritten = func(string) {}
+	if deps.AnnounceWritten == nil {
+		deps.AnnounceWritten = func(string) {}
 	}
-	if parts.Disk == nil {
-		parts.Disk = unwatchedDisk{}
+	if deps.Disk == nil {
+		deps.Disk = unwatchedDisk{}
 	}
-	parts.clocks = &clocks{own: cfg.now, readings: map[string]clockReading{}}
+	deps.clocks = &clocks{own: cfg.now, readings: map[string]clockReading{}}
 
-	ms := &members{cfg: cfg, parts: parts, replies: map[string]cachedReply{}}
-	l := newLocalReplica(cfg, parts, log, id, ms.confirm)
+	ms := &members{cfg: cfg, deps: deps, replies: map[string]cachedReply{}}
+	l := newLocalReplica(cfg, deps, log, id, ms.confirm)
 	c := &Catalog{
 		cfg:     cfg,
-		parts:   parts,
+		deps:    deps,
 		log:     log,
 		metrics: newRequestMetrics(),
 		members: ms,
 		local:   l,
 		voters: &voterManager{
 			cfg:     cfg,
-			farm:    parts.Farm,
+			farm:    deps.Farm,
 			log:     log,
 			local:   l,
 			members: ms,

@@ -39,7 +39,7 @@ type Config struct {
 	Lease time.Duration
 	// RPC is the timeout of one Raft RPC. Default 2 s.
 	RPC time.Duration
-	// CallTimeout limits each call to another node. Default 700 ms. Parts.Latency extends CallTimeout, QuorumTimeout
+	// CallTimeout limits each call to another node. Default 700 ms. Deps.Latency extends CallTimeout, QuorumTimeout
 	// and VoterTimeout on busy hosts.
 	CallTimeout time.Duration
 	// QuorumTimeout is how long a read or a write waits while a majority of the voters is unreachable. Default 1.8 s,
@@ -131,8 +131,8 @@ func (c Config) Validate() error {
 	return errors.Join(errs...)
 }
 
-// Parts holds a Catalog's dependencies. Farm, Authorizer, Streams, Dial and Conn are required.
-type Parts struct {
+// Deps holds a Catalog's dependencies. Farm, Authorizer, Streams, Dial and Conn are required.
+type Deps struct {
 	Farm Farm
 	// Authorizer verifies client credentials. It may use the Catalog, because it is not called before Run.
 	Authorizer Authorizer

@@ -43,7 +43,7 @@ func (c *Catalog) Grant(ctx context.Context, creds auth.Credential) (g access.Gr
 	}
 
 	if c.cfg.Server {
-		g, err = c.parts.Authorizer.Grant(ctx, c.cfg.Node, creds)
+		g, err = c.deps.Authorizer.Grant(ctx, c.cfg.Node, creds)
 		return g, true, err
 	}
 
@@ -90,7 +90,7 @@ func (s *server) Grant(ctx context.Context, p *catalogpb.GrantRequest) (*catalog
 	}
 
 	caller, _ := peerid.From(ctx)
-	g, err := s.catalog.parts.Authorizer.Grant(ctx, caller, creds)
+	g, err := s.catalog.deps.Authorizer.Grant(ctx, caller, creds)
 	if err != nil {
 		return nil, wireError(err)
 	}

@@ -226,7 +226,7 @@ func TestOpenFailsIfIdentityIsUnreadable(t *testing.T) {
 	// Unlike file permissions, a symlink loop also makes the file unreadable for root.
 	must(t, os.Symlink(identityFile, filepath.Join(cfg.Dir, identityFile)))
 
-	if _, err := Open(cfg, Parts{}, slog.New(slog.DiscardHandler)); !errors.Is(err, syscall.ELOOP) {
+	if _, err := Open(cfg, Deps{}, slog.New(slog.DiscardHandler)); !errors.Is(err, syscall.ELOOP) {
 		t.Errorf("Open = %v; want %v", err, syscall.ELOOP)
 	}
 }

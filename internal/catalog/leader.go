@@ -82,7 +82,7 @@ func (c *Catalog) atLeader(ctx context.Context, local localCall, remote remoteCa
 		return fmt.Errorf("%w: a majority of the voters is unreachable", ErrNoQuorum)
 	}
 
-	ctx, cancel := c.parts.Latency.CancelWhen(ctx, func(ran time.Duration) bool {
+	ctx, cancel := c.deps.Latency.CancelWhen(ctx, func(ran time.Duration) bool {
 		if c.hasTimedOut(ran, c.members.majorityRepliedAt(c.route(), c.local.current() != nil)) {
 			c.outage.begin()
 			return true
@@ -101,7 +101,7 @@ func (c *Catalog) hasTimedOut(ran time.Duration, replied time.Time) bool {
 	if ran >= c.cfg.Poll/4 { // avoid extra polls for fast requests
 		c.pollServers()
 	}
-	return min(ran, time.Since(replied)) >= c.parts.Latency.Extend(c.cfg.QuorumTimeout)
+	return min(ran, time.Since(replied)) >= c.deps.Latency.Extend(c.cfg.QuorumTimeout)
 }
 
 // updateOutage clears the current outage if a majority of the voters is responding again or a new leader has been
@@ -167,7 +167,7 @@ func (c *Catalog) findLeader(ctx context.Context, local localCall, remote remote
 // to a failed leader without waiting for a timeout.
 func (c *Catalog) UntilReplaced(ctx context.Context, node string) (context.Context, context.CancelFunc) {
 	term := c.route().term
-	return c.parts.Latency.CancelWhen(ctx, func(time.Duration) bool {
+	return c.deps.Latency.CancelWhen(ctx, func(time.Duration) bool {
 		rt := c.route()
 		return rt.term > term && rt.leader != "" && rt.leader != node
 	})

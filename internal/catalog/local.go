@@ -20,7 +20,7 @@ import (
 // A localReplica manages this node's identity and optional replica, both on disk and in memory.
 type localReplica struct {
 	cfg     Config
-	parts   Parts
+	deps    Deps
 	log     *slog.Logger
 	confirm confirmer
 
@@ -36,10 +36,10 @@ type localReplica struct {
 	failed  *failure // why the last start failed, or nil
 }
 
-func newLocalReplica(cfg Config, parts Parts, log *slog.Logger, id identity, confirm confirmer) *localReplica {
+func newLocalReplica(cfg Config, deps Deps, log *slog.Logger, id identity, confirm confirmer) *localReplica {
 	l := &localReplica{
 		cfg:      cfg,
-		parts:    parts,
+		deps:     deps,
 		log:      log,
 		confirm:  confirm,
 		id:       id,
@@ -165,7 +165,7 @@ func (l *localReplica) start(ctx context.Context, id identity) (*replica, *failu
 	if err := l.cfg.DirGuard.Check(); err != nil {
 		return nil, &failure{err: err}
 	}
-	r, err := openReplica(l.cfg, l.parts, l.log, id, l.confirm) //nolint:contextcheck // the replica outlives ctx
+	r, err := openReplica(l.cfg, l.deps, l.log, id, l.confirm) //nolint:contextcheck // the replica outlives ctx
 	if err != nil {
 		return nil, &failure{err: err}
 	}

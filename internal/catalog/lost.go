@@ -79,7 +79,7 @@ func (c *Catalog) isLost() bool {
 // membersWithWrittenCatalog returns the members that have announced a catalog with user data. It includes failed
 // members, because they may only be rebooting.
 func (c *Catalog) membersWithWrittenCatalog() []member.Member {
-	return slices.DeleteFunc(slices.Clone(c.parts.Farm.Members()), func(m member.Member) bool {
+	return slices.DeleteFunc(slices.Clone(c.deps.Farm.Members()), func(m member.Member) bool {
 		return m.WrittenCatalog == "" || m.State == member.Left
 	})
 }
@@ -161,10 +161,10 @@ func (c *Catalog) recordWritten() error {
 func (c *Catalog) announceWritten(id identity) {
 	switch {
 	case id.Written:
-		c.parts.AnnounceWritten(id.Catalog)
+		c.deps.AnnounceWritten(id.Catalog)
 	case c.hasSetAside:
-		c.parts.AnnounceWritten(setAsideMark)
+		c.deps.AnnounceWritten(setAsideMark)
 	default:
-		c.parts.AnnounceWritten("")
+		c.deps.AnnounceWritten("")
 	}
 }

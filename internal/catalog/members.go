@@ -18,8 +18,8 @@ import (
 
 // members sends RPCs to the other servers and caches the latest Hello reply from each.
 type members struct {
-	cfg   Config
-	parts Parts
+	cfg  Config
+	deps Deps
 
 	mu      sync.Mutex
 	replies map[string]cachedReply // by node ID
@@ -90,11 +90,11 @@ func (ms *members) confirmOne(ctx context.Context, catalog string, s raft.Server
 
 // client returns a gRPC client bound to the given server's node ID.
 func (ms *members) client(node string) (catalogpb.CatalogClient, error) {
-	m, ok := ms.parts.Farm.Member(node)
+	m, ok := ms.deps.Farm.Member(node)
 	if !ok || m.PeerAddr == "" {
 		return nil, fmt.Errorf("call %s: no such member", ms.nameOf(node))
 	}
-	conn, err := ms.parts.Conn(m.PeerAddr)
+	conn, err := ms.deps.Conn(m.PeerAddr)
 	if err != nil {
 		return nil, fmt.Errorf("call %s: %w", m.Label(), err)
 	}
@@ -104,7 +104,7 @@ func (ms *members) client(node string) (catalogpb.CatalogClient, error) {
 // liveServers returns the IDs of the other live servers, according to gossip.
 func (ms *members) liveServers() []string {
 	var ids []string
-	for _, m := range ms.parts.Farm.Members() {
+	for _, m := range ms.deps.Farm.Members() {
 		if m.Server && m.Alive() && m.ID != ms.cfg.Node {
 			ids = append(ids, m.ID)
 		}
@@ -113,13 +113,13 @@ func (ms *members) liveServers() []string {
 }
 
 func (ms *members) isDraining() bool {
-	self, _ := ms.parts.Farm.Member(ms.cfg.Node)
+	self, _ := ms.deps.Farm.Member(ms.cfg.Node)
 	return self.State == member.Draining
 }
 
 // drainedServer returns the name of a running server that is out of service, or "" if there is none.
 func (ms *members) drainedServer() string {
-	for _, m := range ms.parts.Farm.Members() {
+	for _, m := range ms.deps.Farm.Members() {
 		if m.Server && m.State == member.Draining {
 			return m.Label()
 		}
@@ -129,7 +129,7 @@ func (ms *members) drainedServer() string {
 
 // nameOf returns a node's name, or its ID if the name is unknown.
 func (ms *members) nameOf(node string) string {
-	m, _ := ms.parts.Farm.Member(node)
+	m, _ := ms.deps.Farm.Member(node)
 	return cmp.Or(m.Name, node)
 }
 
@@ -160,7 +160,7 @@ func (ms *members) helloAll(ctx context.Context, nodes []string) map[string]*cat
 // it removes the server's cached reply and returns nil.
 func (ms *members) helloOne(ctx context.Context, node string) *catalogpb.HelloReply {
 	began := time.Now()
-	call, cancel := ms.parts.Latency.WithTimeout(ctx, ms.cfg.CallTimeout)
+	call, cancel := ms.deps.Latency.WithTimeout(ctx, ms.cfg.CallTimeout)
 	defer cancel()
 
 	var reply *catalogpb.HelloReply
@@ -180,9 +180,9 @@ func (ms *members) helloOne(ctx context.Context, node string) *catalogpb.HelloRe
 		return nil
 	}
 
-	ms.parts.Latency.Observe(time.Since(began))
+	ms.deps.Latency.Observe(time.Since(began))
 	if ms.cfg.Server && reply.GetTime() != 0 {
-		ms.parts.clocks.record(node, time.Unix(0, reply.GetTime()))
+		ms.deps.clocks.record(node, time.Unix(0, reply.GetTime()))
 	}
 	ms.replies[node] = cachedReply{reply, time.Now()}
 	return reply

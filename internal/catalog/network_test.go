@@ -263,7 +263,7 @@ func (f *fakeNode) start() {
 	}
 
 	listener := &fakeListener{id: f.id, arrived: make(chan net.Conn), closed: make(chan struct{})}
-	c, err := Open(cfg, Parts{
+	c, err := Open(cfg, Deps{
 		Farm:              f,
 		Authorizer:        f.net.authorizer,
 		Streams:           listener,

@@ -72,7 +72,7 @@ func (c *Catalog) pollDelay(rt route, followed bool) time.Duration {
 		return pause
 	}
 
-	spread := delayPerMember * time.Duration(len(c.parts.Farm.Members()))
+	spread := delayPerMember * time.Duration(len(c.deps.Farm.Members()))
 	return max(pause, spread/2+rand.N(spread+1))
 }
 
@@ -126,7 +126,7 @@ func (c *Catalog) maintain(ctx context.Context) error {
 	}
 }
 
-// busyThreshold determines when hosts are too busy for slow heartbeats, which is the case once Parts.Latency extends
+// busyThreshold determines when hosts are too busy for slow heartbeats, which is the case once Deps.Latency extends
 // timeouts by at least this much. It corresponds to an observed delay of 50 ms.
 const busyThreshold = 200 * time.Millisecond
 
@@ -135,6 +135,6 @@ func (c *Catalog) canSlowHeartbeats(r *replica) bool {
 	isUnresponsiveVoter := func(s *catalogpb.Server) bool {
 		return s.GetVoter() && s.GetNode() != c.cfg.Node && c.members.repliedAt(s.GetNode()).IsZero()
 	}
-	return r.isLeader() && c.parts.Latency.Extend(0) < busyThreshold &&
+	return r.isLeader() && c.deps.Latency.Extend(0) < busyThreshold &&
 		!slices.ContainsFunc(r.wireServers(), isUnresponsiveVoter)
 }

@@ -43,7 +43,7 @@ func (c *Catalog) query(ctx context.Context, q *catalogpb.Query, stale bool) (*c
 	}
 
 	remote := func(ctx context.Context, client catalogpb.CatalogClient, catalog string) (*catalogpb.Redirect, error) {
-		ctx, cancel := c.parts.Latency.WithTimeout(ctx, c.cfg.CallTimeout)
+		ctx, cancel := c.deps.Latency.WithTimeout(ctx, c.cfg.CallTimeout)
 		defer cancel()
 
 		call := client.Query
@@ -129,7 +129,7 @@ func (c *Catalog) atAnyServer(ctx context.Context, remote remoteCall) error {
 			continue
 		}
 
-		call, cancel := c.parts.Latency.CancelWhen(ctx, func(ran time.Duration) bool {
+		call, cancel := c.deps.Latency.CancelWhen(ctx, func(ran time.Duration) bool {
 			return c.hasTimedOut(ran, c.members.repliedAt(node))
 		})
 		_, last = c.callServer(call, node, remote)

@@ -61,17 +61,17 @@ type confirmer func(ctx context.Context, r *replica, term uint64) bool
 
 // openReplica starts the replica identified by id from the files in cfg.Dir. A replica with no log entries or snapshot
 // stays empty until a leader contacts it. The caller must close the replica.
-func openReplica(cfg Config, parts Parts, log *slog.Logger, id identity, confirm confirmer) (*replica, error) {
+func openReplica(cfg Config, deps Deps, log *slog.Logger, id identity, confirm confirmer) (*replica, error) {
 	r := &replica{
 		catalog: id.Catalog,
 		name:    id.Raft,
 		cfg:     cfg,
 		log:     log,
 		machine: state.NewMachine(),
-		layer:   newStreamLayer(id.Catalog, id.Raft, cfg, parts),
+		layer:   newStreamLayer(id.Catalog, id.Raft, cfg, deps),
 		confirm: confirm,
-		latency: parts.Latency,
-		clocks:  parts.clocks,
+		latency: deps.Latency,
+		clocks:  deps.clocks,
 	}
 	r.ctx, r.cancel = context.WithCancel(doneContext{r.layer.closed})
 

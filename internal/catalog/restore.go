@@ -80,8 +80,8 @@ func (c *Catalog) Restore(ctx context.Context, o RestoreOptions) (Restored, erro
 		return Restored{}, fmt.Errorf("restore catalog: %w", err)
 	}
 
-	if attachment := from.Content.Attachment(); len(attachment) > 0 && c.parts.RestoreAttachment != nil {
-		if err := c.parts.RestoreAttachment(attachment); err != nil {
+	if attachment := from.Content.Attachment(); len(attachment) > 0 && c.deps.RestoreAttachment != nil {
+		if err := c.deps.RestoreAttachment(attachment); err != nil {
 			return Restored{}, fmt.Errorf("restore catalog: %w", err)
 		}
 	}

@@ -157,7 +157,7 @@ func (c *Catalog) voterStatus(
 	server *catalogpb.Server, s Status, replies map[string]*catalogpb.HelloReply,
 ) VoterStatus {
 	node := server.GetNode()
-	m, _ := c.parts.Farm.Member(node)
+	m, _ := c.deps.Farm.Member(node)
 	v := VoterStatus{
 		Node:       node,
 		Name:       c.members.nameOf(node),

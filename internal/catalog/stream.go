@@ -51,14 +51,14 @@ type streamLayer struct {
 	conns map[*trackedConn]struct{}
 }
 
-func newStreamLayer(catalog, name string, cfg Config, parts Parts) *streamLayer {
+func newStreamLayer(catalog, name string, cfg Config, deps Deps) *streamLayer {
 	return &streamLayer{
 		catalog: catalog,
 		name:    name,
 		node:    cfg.Node,
-		farm:    parts.Farm,
-		disk:    parts.Disk,
-		dial:    parts.Dial,
+		farm:    deps.Farm,
+		disk:    deps.Disk,
+		dial:    deps.Dial,
 		arrived: make(chan net.Conn),
 		closed:  make(chan struct{}),
 		conns:   map[*trackedConn]struct{}{},
@@ -271,11 +271,11 @@ func receive(ctx context.Context, c net.Conn, timeout time.Duration, find func()
 func (c *Catalog) serveStreams(ctx context.Context) error {
 	var handshakes sync.WaitGroup
 	defer handshakes.Wait()
-	stop := context.AfterFunc(ctx, func() { _ = c.parts.Streams.Close() })
+	stop := context.AfterFunc(ctx, func() { _ = c.deps.Streams.Close() })
 	defer stop()
 
 	for {
-		conn, err := c.parts.Streams.Accept()
+		conn, err := c.deps.Streams.Accept()
 		if ctx.Err() != nil {
 			return nil
 		}

@@ -31,7 +31,7 @@ func withCaller(ctx context.Context, id string) context.Context {
 func TestStreamRejectsSpoofedSender(t *testing.T) {
 	for id, wantRejected := range map[string]bool{"a": false, "mallory": true, "": true} {
 		synctest.Test(t, func(t *testing.T) {
-			l := newStreamLayer("c", "rb", Config{Node: "b"}, Parts{Disk: unwatchedDisk{}})
+			l := newStreamLayer("c", "rb", Config{Node: "b"}, Deps{Disk: unwatchedDisk{}})
 			defer l.Close()
 			here, there := net.Pipe()
 			defer here.Close()
@@ -78,7 +78,7 @@ func TestStreamDialRejectsWrongPeer(t *testing.T) {
 		defer there.Close()
 		dial := func(context.Context, string) (net.Conn, error) { return authenticatedPeer{here, "mallory"}, nil }
 		l := newStreamLayer("c", "ra", Config{Node: "a"},
-			Parts{Disk: unwatchedDisk{}, Dial: dial, Farm: singleAddressFarm{}})
+			Deps{Disk: unwatchedDisk{}, Dial: dial, Farm: singleAddressFarm{}})
 		defer l.Close()
 
 		if c, err := l.Dial(replicaAddress("rb", "b"), time.Second); err == nil {

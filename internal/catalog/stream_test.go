@@ -30,7 +30,7 @@ func TestStreamRejectsMismatchedHandshake(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				l := newStreamLayer("c", "rb", Config{Node: "b"}, Parts{Disk: unwatchedDisk{}})
+				l := newStreamLayer("c", "rb", Config{Node: "b"}, Deps{Disk: unwatchedDisk{}})
 				defer l.Close()
 				here, there := net.Pipe()
 				defer here.Close()

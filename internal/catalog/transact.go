@@ -60,7 +60,7 @@ func (c *Catalog) userOf(ctx context.Context, creds auth.Credential, action Acti
 		return ""
 	}
 	// The user name is only informational, so a failed lookup does not fail the push.
-	g, _ := c.parts.Authorizer.Grant(ctx, c.cfg.Node, creds)
+	g, _ := c.deps.Authorizer.Grant(ctx, c.cfg.Node, creds)
 	return g.User
 }
 

@@ -23,7 +23,7 @@ const delayPerMember = 5 * time.Millisecond
 // announce publishes this server's catalog and plan versions through gossip whenever they change. It runs until ctx is
 // done.
 func (c *Catalog) announce(ctx context.Context) error {
-	if c.parts.Announce == nil {
+	if c.deps.Announce == nil {
 		return nil
 	}
 
@@ -45,7 +45,7 @@ func (c *Catalog) announce(ctx context.Context) error {
 		}
 
 		if now.catalog != last.catalog || now.plan != last.plan {
-			c.parts.Announce(now.catalog, now.plan)
+			c.deps.Announce(now.catalog, now.plan)
 		}
 		last = now
 	}
@@ -76,7 +76,7 @@ func planVersion(hash []byte) uint64 {
 // AnnouncesPlan reports whether the leader is alive and gossips a plan version that matches the given Plan.Hash. It
 // does not block.
 func (c *Catalog) AnnouncesPlan(hash []byte) bool {
-	leader, _ := c.parts.Farm.Member(c.route().leader)
+	leader, _ := c.deps.Farm.Member(c.route().leader)
 	return leader.Alive() && leader.PlanVersion != 0 && leader.PlanVersion == planVersion(hash)
 }
 
@@ -86,7 +86,7 @@ func (ms *members) isUnchanged(node string) bool {
 	if ms.cfg.Server {
 		return false // servers also need current log positions
 	}
-	m, _ := ms.parts.Farm.Member(node)
+	m, _ := ms.deps.Farm.Member(node)
 	ms.mu.Lock()
 	defer ms.mu.Unlock()
 	return m.Alive() && m.CatalogVersion != 0 && m.CatalogVersion == ms.replies[node].reply.GetVersion()

@@ -236,7 +236,7 @@ func TestLeaderSlowsHeartbeatsAtLowLatency(t *testing.T) {
 			}
 		}
 
-		leader.catalog.parts.Latency.Observe(100 * time.Millisecond)
+		leader.catalog.deps.Latency.Observe(100 * time.Millisecond)
 		n.waitFor(time.Second, "the leader to restore its heartbeat rate", func() bool { return !slowed(leader) })
 	})
 }

@@ -32,8 +32,8 @@ const (
 	credentialsTTL       = 10 * time.Minute
 )
 
-// Parts holds the dependencies of a Sender.
-type Parts struct {
+// Deps holds the dependencies of a Sender.
+type Deps struct {
 	Names  oci.Names
 	Listen []string // the addresses of the node's registry, as host:port
 	// Exclude lists the repositories that the engine must unpack itself.
@@ -47,14 +47,14 @@ type Parts struct {
 
 // A Sender sends layers to this host's snapshotter.
 type Sender struct {
-	parts       Parts
+	deps        Deps
 	credentials *lru.Cache[oci.Repository, auth.Caller]
 }
 
 // NewSender returns a Sender with no cached credentials.
-func NewSender(parts Parts) *Sender {
+func NewSender(deps Deps) *Sender {
 	credentials := lru.New[oci.Repository, auth.Caller](maxCachedCredentials, credentialsTTL)
-	return &Sender{parts: parts, credentials: credentials}
+	return &Sender{deps: deps, credentials: credentials}
 }
 
 // CacheCredentials saves the credentials from a local manifest request for repo, so that SendLayer can reuse them.
@@ -90,28 +90,28 @@ func (s *Sender) SendLayer(
 
 	if q.Original {
 		return copyBlob(ctx, begin(p2pengineapi.Layer{Digest: q.Digest, Size: size}), func() (mirror.Blob, error) {
-			return s.parts.Mirror.Blob(ctx, repo, q.Digest, false)
+			return s.deps.Mirror.Blob(ctx, repo, q.Digest, false)
 		})
 	}
 
 	// Reject a blocked image only when sending an unpacked layer. An original layer must remain available, because
 	// other images that share the mounted snapshot may still need it.
-	if err := s.parts.Mirror.CheckBlocked(repo, image.Digest); err != nil {
+	if err := s.deps.Mirror.CheckBlocked(repo, image.Digest); err != nil {
 		return err
 	}
-	unpacked, err := s.parts.Unpacker.Find(ctx, repo, q.Digest, size)
+	unpacked, err := s.deps.Unpacker.Find(ctx, repo, q.Digest, size)
 	if err != nil {
 		return err
 	}
 
-	done := s.parts.Pulls.Unpacked(repo, q.Digest, unpacked.Digest)
+	done := s.deps.Pulls.Unpacked(repo, q.Digest, unpacked.Digest)
 	w := begin(unpacked)
 	if q.HardLink {
 		progress := func() { _, _ = io.WriteString(w, "\n") } // ignore errors: a client disconnect cancels ctx
-		err = s.parts.Mirror.StoreUnpackedLayer(ctx, unpacked.Digest, unpacked.Size, progress)
+		err = s.deps.Mirror.StoreUnpackedLayer(ctx, unpacked.Digest, unpacked.Size, progress)
 	} else {
 		err = copyBlob(ctx, w, func() (mirror.Blob, error) {
-			return s.parts.Mirror.UnpackedLayer(ctx, unpacked.Digest, unpacked.Size)
+			return s.deps.Mirror.UnpackedLayer(ctx, unpacked.Digest, unpacked.Size)
 		})
 	}
 	if err != nil {
@@ -126,7 +126,7 @@ func (s *Sender) SendLayer(
 // LayerMounted records that the snapshotter of this host has mounted a layer.
 func (s *Sender) LayerMounted(q p2pengineapi.LayerQuery) {
 	if image, err := s.parsePulled(q.Image); err == nil {
-		s.parts.Pulls.Mounted(image.Repository, q.Digest)
+		s.deps.Pulls.Mounted(image.Repository, q.Digest)
 	}
 }
 
@@ -135,12 +135,12 @@ func (s *Sender) LayerMounted(q p2pengineapi.LayerQuery) {
 // An agent that runs in a pod must exclude its own image. After a token rotation, mounted layers are unusable until the
 // agent has verified them, so the agent would have to be running before its own container could start.
 func (s *Sender) excludes(name string) bool {
-	image, err := s.parts.Names.Image(name)
+	image, err := s.deps.Names.Image(name)
 	if err != nil {
 		return false
 	}
-	return slices.ContainsFunc(s.parts.Exclude, func(text string) bool {
-		excluded, err := s.parts.Names.Image(text)
+	return slices.ContainsFunc(s.deps.Exclude, func(text string) bool {
+		excluded, err := s.deps.Names.Image(text)
 		return err == nil && excluded.Repository == image.Repository
 	})
 }
@@ -150,11 +150,11 @@ func (s *Sender) excludes(name string) bool {
 func (s *Sender) authorizeLayer(ctx context.Context, repo oci.Repository, d oci.Digest) (size int64, err error) {
 	if caller := auth.CallerOf(ctx); !caller.Granted {
 		read := auth.Request{Caller: caller, Repository: repo, Action: auth.Read, Target: auth.Target{Blob: d}}
-		if err := s.parts.Allow(ctx, read); err != nil {
+		if err := s.deps.Allow(ctx, read); err != nil {
 			return 0, err
 		}
 	}
-	return s.parts.Mirror.StatBlob(ctx, repo, d)
+	return s.deps.Mirror.StatBlob(ctx, repo, d)
 }
 
 // parsePulled converts the image name used by a local engine to the image's name in the farm.
@@ -162,12 +162,12 @@ func (s *Sender) parsePulled(image string) (oci.Image, error) {
 	address, rest, _ := strings.Cut(image, "/")
 	host, port, err := net.SplitHostPort(address)
 	if err != nil {
-		return s.parts.Names.Image(image)
+		return s.deps.Names.Image(image)
 	}
 
 	ip, _ := netip.ParseAddr(host)
 	isLoopback := host == "localhost" || ip.IsLoopback()
-	isOwnPort := slices.ContainsFunc(s.parts.Listen, func(listen string) bool {
+	isOwnPort := slices.ContainsFunc(s.deps.Listen, func(listen string) bool {
 		return strings.HasSuffix(listen, ":"+strings.TrimPrefix(port, "0"))
 	})
 
@@ -177,11 +177,11 @@ func (s *Sender) parsePulled(image string) (oci.Image, error) {
 		image = p2pengineapi.GrantPath(rest)
 	case isLoopback:
 		image = rest
-	case host == s.parts.Names.HostedPrefix:
+	case host == s.deps.Names.HostedPrefix:
 		image = host + "/" + rest
 	}
 
-	return s.parts.Names.Image(image)
+	return s.deps.Names.Image(image)
 }
 
 func copyBlob(ctx context.Context, w io.Writer, open func() (mirror.Blob, error)) error {

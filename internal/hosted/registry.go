@@ -101,8 +101,8 @@ type RepoLinks interface {
 	Find(ctx context.Context, repo oci.Repository, d oci.Digest) (size int64, found bool)
 }
 
-// Parts are the dependencies of a Registry. All are required.
-type Parts struct {
+// Deps holds the dependencies of a Registry. All are required.
+type Deps struct {
 	Store     *blobstore.Store
 	Catalog   Catalog
 	Replicas  *replicas.Replicator
@@ -130,14 +130,14 @@ type Registry struct {
 }
 
 // New returns a Registry. It starts no goroutines.
-func New(cfg Config, parts Parts, log *slog.Logger) *Registry {
+func New(cfg Config, deps Deps, log *slog.Logger) *Registry {
 	return &Registry{
 		cfg:         cfg,
-		store:       parts.Store,
-		catalog:     parts.Catalog,
-		replicas:    parts.Replicas,
-		repoLinks:   parts.RepoLinks,
-		ready:       parts.Ready,
+		store:       deps.Store,
+		catalog:     deps.Catalog,
+		replicas:    deps.Replicas,
+		repoLinks:   deps.RepoLinks,
+		ready:       deps.Ready,
 		log:         log,
 		unpublished: lru.New[string, receivedBlob](maxUnpublished, unpublishedTTL),
 		newPulls:    make(chan struct{}, 1),

@@ -122,7 +122,7 @@ func newRegistry(t *testing.T, retention ...hosted.Rule) (*hosted.Registry, *far
 	cfg.Node = self
 	cfg.NoSync = true
 	cfg.Server = true
-	f.Catalog, err = catalog.Open(cfg, catalog.Parts{
+	f.Catalog, err = catalog.Open(cfg, catalog.Deps{
 		Farm:    f,
 		Streams: bufconn.Listen(1),
 		Conn:    conn,
@@ -132,7 +132,7 @@ func newRegistry(t *testing.T, retention ...hosted.Rule) (*hosted.Registry, *far
 		t.Fatal(err)
 	}
 
-	replicator, err := replicas.New(replicas.Default(self), replicas.Parts{
+	replicator, err := replicas.New(replicas.Default(self), replicas.Deps{
 		Store:     store,
 		Catalog:   f,
 		Member:    f.Member,
@@ -144,7 +144,7 @@ func newRegistry(t *testing.T, retention ...hosted.Rule) (*hosted.Registry, *far
 		t.Fatal(err)
 	}
 
-	r := hosted.New(hosted.Config{Node: self, Server: true, Prefix: app.Upstream, Retention: retention}, hosted.Parts{
+	r := hosted.New(hosted.Config{Node: self, Server: true, Prefix: app.Upstream, Retention: retention}, hosted.Deps{
 		Store:     store,
 		Catalog:   f,
 		Replicas:  replicator,

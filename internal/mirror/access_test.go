@@ -38,7 +38,7 @@ func newTestMirror(t *testing.T) *Mirror {
 	}
 	t.Cleanup(upstreams.Close)
 
-	m := New(cfg, Parts{Store: store, Upstreams: upstreams, Metrics: prometheus.NewRegistry()}, log)
+	m := New(cfg, Deps{Store: store, Upstreams: upstreams, Metrics: prometheus.NewRegistry()}, log)
 	t.Cleanup(m.Stop)
 	return m
 }

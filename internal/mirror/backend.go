@@ -32,8 +32,8 @@ type target struct {
 
 func (t target) repository() oci.Repository { return t.repo }
 
-func (t target) want(size int64) transfer.Want {
-	return transfer.Want{Repository: t.repo, Digest: t.ref.Digest, Size: size}
+func (t target) want(size int64) transfer.BlobRequest {
+	return transfer.BlobRequest{Repository: t.repo, Digest: t.ref.Digest, Size: size}
 }
 
 // backendFor returns the backend for k. Hosted and imported images are served from the catalog, and all others from the

@@ -168,7 +168,7 @@ func (s hostedBackend) blobSize(ctx context.Context) (int64, error) {
 
 // wantBlob gets the blob's size from the catalog. It does not trust the manifest, because an incorrect size could
 // disrupt downloads of the same blob from other repositories.
-func (s hostedBackend) wantBlob(ctx context.Context, _ int64) (transfer.Want, error) {
+func (s hostedBackend) wantBlob(ctx context.Context, _ int64) (transfer.BlobRequest, error) {
 	size, err := s.blobSize(ctx)
 	return s.want(size), err
 }

@@ -31,7 +31,7 @@ type imageBackend interface {
 	confirmRepoLink(ctx context.Context) error
 	// wantBlob returns the transfer request for the backend's blob. inManifest is the blob's size according to its
 	// manifest.
-	wantBlob(ctx context.Context, inManifest int64) (transfer.Want, error)
+	wantBlob(ctx context.Context, inManifest int64) (transfer.BlobRequest, error)
 }
 
 // Source returns the repository from which the manifest d is served. This is repo, unless d was imported into a hosted

@@ -43,13 +43,13 @@ type Owners interface {
 // Swarms fetches blobs from other nodes and from the upstream. See *transfer.Manager for the implementation and method
 // documentation.
 type Swarms interface {
-	Get(w transfer.Want) (*transfer.Handle, error)
+	Get(w transfer.BlobRequest) (*transfer.Handle, error)
 	Deleted(d oci.Digest)
-	OpenColdRange(ctx context.Context, w transfer.Want, off, n int64) (_ io.ReadCloser, ok bool)
+	OpenColdRange(ctx context.Context, w transfer.BlobRequest, off, n int64) (_ io.ReadCloser, ok bool)
 }
 
-// Parts holds the dependencies of a Mirror. All are required.
-type Parts struct {
+// Deps holds the dependencies of a Mirror. All are required.
+type Deps struct {
 	Store     *blobstore.Store
 	Upstreams *Upstreams
 	Owners    Owners
@@ -91,22 +91,22 @@ type Mirror struct {
 	requests  *sharedRequests
 }
 
-// New returns a Mirror and registers its metrics with parts.Metrics. It panics if the metrics are already registered.
+// New returns a Mirror and registers its metrics with deps.Metrics. It panics if the metrics are already registered.
 // It does not start any goroutines.
-func New(cfg Config, parts Parts, log *slog.Logger) *Mirror {
+func New(cfg Config, deps Deps, log *slog.Logger) *Mirror {
 	m := &Mirror{
 		cfg:       cfg,
-		store:     parts.Store,
-		upstreams: parts.Upstreams,
-		owners:    parts.Owners,
-		swarms:    parts.Swarms,
-		ring:      parts.Joined,
+		store:     deps.Store,
+		upstreams: deps.Upstreams,
+		owners:    deps.Owners,
+		swarms:    deps.Swarms,
+		ring:      deps.Joined,
 		log:       log,
 		policy:    emptyPolicy{},
-		metrics:   newMetrics(parts.Metrics),
-		cache:     parts.Upstreams.cache,
+		metrics:   newMetrics(deps.Metrics),
+		cache:     deps.Upstreams.cache,
 		served:    newServedManifests(),
-		repoLinks: NewRepoLinks(parts.Upstreams, parts.Owners),
+		repoLinks: NewRepoLinks(deps.Upstreams, deps.Owners),
 		coverage:  newCoverage(),
 		requests:  &sharedRequests{timeout: queryTimeout + longestTimeout(cfg)},
 	}
@@ -120,11 +120,11 @@ func New(cfg Config, parts Parts, log *slog.Logger) *Mirror {
 		served:        m.served,
 		policy:        m.policy,
 		ring:          m.ring,
-		hasEgress:     parts.HasEgress,
+		hasEgress:     deps.HasEgress,
 		metrics:       m.metrics,
 		log:           log,
 		requests:      m.requests,
-		mayFallBack:   parts.HasEgress && parts.MayFallBack,
+		mayFallBack:   deps.HasEgress && deps.MayFallBack,
 		verifications: sharedRequests{timeout: verifyTimeout},
 		failures:      lru.New[cacheKey, error](maxRepositories, failureTTL),
 		failing:       recent.NewSet[string](failureBackoff),
@@ -133,7 +133,7 @@ func New(cfg Config, parts Parts, log *slog.Logger) *Mirror {
 	m.access = newAccessControl(m.names)
 	m.skipped = newSkippedLayers(m.names)
 	m.prefetch = newPrefetcher(m.names, m.swarms)
-	parts.Upstreams.needsVerification = m.names.needsVerification
+	deps.Upstreams.needsVerification = m.names.needsVerification
 	return m
 }
 
@@ -175,7 +175,7 @@ func (m *Mirror) Served(s transfer.Source) Served {
 	return Served{Bytes: served.bytes.Load(), Requests: served.requests.Load()}
 }
 
-// A ringGate is a channel that is closed once this node has joined the ring. See Parts.Joined.
+// A ringGate is a channel that is closed once this node has joined the ring. See Deps.Joined.
 type ringGate <-chan struct{}
 
 func (g ringGate) isOpen() bool { return chans.IsClosed(g) }

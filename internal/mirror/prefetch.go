@@ -68,7 +68,7 @@ func newPrefetcher(names *resolver, swarms Swarms) *prefetcher {
 // onRequest is called when a client requests a blob without a range. If the image's config was just downloaded, the
 // source is probably healthy, so onRequest starts prefetching the next small layers without waiting for the blob's
 // first piece. It does not block.
-func (p *prefetcher) onRequest(ctx context.Context, requested transfer.Want) {
+func (p *prefetcher) onRequest(ctx context.Context, requested transfer.BlobRequest) {
 	next, config := p.layersAfter(requested.Repository, requested.Digest)
 	if p.isEnabled() && p.delivered.Has(config) {
 		p.startSmall(ctx, requested, next)
@@ -77,7 +77,7 @@ func (p *prefetcher) onRequest(ctx context.Context, requested transfer.Want) {
 
 // onFirstPiece starts prefetching an image's next layers once the requested blob's first piece is available. waited is
 // how long that piece took to arrive. onFirstPiece does not block.
-func (p *prefetcher) onFirstPiece(ctx context.Context, requested transfer.Want, waited time.Duration) {
+func (p *prefetcher) onFirstPiece(ctx context.Context, requested transfer.BlobRequest, waited time.Duration) {
 	repo := requested.Repository
 	if waited > p.cfg.SlowPiece {
 		p.slow.Add(repo.Upstream)
@@ -136,11 +136,11 @@ func (p *prefetcher) isStored(layer listedBlob) bool {
 }
 
 // fetch downloads a layer and logs any failure. It uses the same repository and permissions as the client's request.
-func (p *prefetcher) fetch(ctx context.Context, requested transfer.Want, layer listedBlob) {
+func (p *prefetcher) fetch(ctx context.Context, requested transfer.BlobRequest, layer listedBlob) {
 	want := requested
 	want.Digest = layer.Digest
 	want.Size = layer.Size
-	want.Ahead = true
+	want.Prefetch = true
 	want.LikelyPrivate = p.served.isLikelyPrivate(want.Repository, want.Digest)
 	if err := p.fetchLayer(ctx, want); err != nil {
 		p.log.Debug("cannot prefetch a layer", slog.String("digest", layer.Digest.String()), slog.Any("error", err))
@@ -149,7 +149,7 @@ func (p *prefetcher) fetch(ctx context.Context, requested transfer.Want, layer l
 
 // fetchLayer downloads a layer and blocks until it is stored. It does nothing if maxPrefetches downloads are already
 // running, and returns an error if the layer is blocked.
-func (p *prefetcher) fetchLayer(ctx context.Context, layer transfer.Want) error {
+func (p *prefetcher) fetchLayer(ctx context.Context, layer transfer.BlobRequest) error {
 	if err := p.names.policy.CheckBlocked(layer.Repository, layer.Digest); err != nil {
 		return err
 	}

@@ -22,7 +22,7 @@ const (
 
 // startSmall prefetches the small layers among the first smallLayerWindow upcoming layers. Round trips dominate their
 // download time, so prefetching helps even if the upstream is slow.
-func (p *prefetcher) startSmall(ctx context.Context, requested transfer.Want, next []listedBlob) {
+func (p *prefetcher) startSmall(ctx context.Context, requested transfer.BlobRequest, next []listedBlob) {
 	if p.names.failing.Has(requested.Repository.Upstream) {
 		return
 	}

@@ -97,7 +97,7 @@ func (m *Mirror) Blob(ctx context.Context, repo oci.Repository, d oci.Digest, ra
 
 	start := time.Now()
 	src := m.backendFor(ctx, blobKey(repo, d))
-	layer := transfer.Want{Repository: src.repository(), Digest: d, Anonymous: m.access.isAnonymous(ctx, repo)}
+	layer := transfer.BlobRequest{Repository: src.repository(), Digest: d, Anonymous: m.access.isAnonymous(ctx, repo)}
 	if !ranged {
 		m.prefetch.onRequest(ctx, layer)
 	}
@@ -171,7 +171,7 @@ func (m *Mirror) openStored(repo oci.Repository, d oci.Digest) (Blob, error) {
 }
 
 // openWhole opens a blob from this node's disk or, if it is not there, from its swarm.
-func (m *Mirror) openWhole(ctx context.Context, want transfer.Want) (Blob, error) {
+func (m *Mirror) openWhole(ctx context.Context, want transfer.BlobRequest) (Blob, error) {
 	b, err := m.openStored(want.Repository, want.Digest)
 	if errors.Is(err, errNotStored) {
 		return m.openStreaming(ctx, want)
@@ -180,12 +180,12 @@ func (m *Mirror) openWhole(ctx context.Context, want transfer.Want) (Blob, error
 }
 
 // download blocks until a blob is stored on this node's disk. It has a lower priority than client pulls.
-func (m *Mirror) download(ctx context.Context, want transfer.Want) error {
+func (m *Mirror) download(ctx context.Context, want transfer.BlobRequest) error {
 	if m.isStored(want.Digest) {
 		return nil
 	}
 
-	want.Ahead = true
+	want.Prefetch = true
 	h, err := m.joinSwarm(ctx, want)
 	if err != nil {
 		return err
@@ -198,7 +198,7 @@ func (m *Mirror) download(ctx context.Context, want transfer.Want) error {
 // openStreaming starts or joins the download of a blob. It waits for the first piece, so that an incorrect piece list
 // can be replaced before the response starts. The wait is limited, so that the client does not time out before
 // receiving the headers.
-func (m *Mirror) openStreaming(ctx context.Context, want transfer.Want) (Blob, error) {
+func (m *Mirror) openStreaming(ctx context.Context, want transfer.BlobRequest) (Blob, error) {
 	h, err := m.joinSwarm(ctx, want)
 	if err != nil {
 		return nil, err
@@ -234,7 +234,7 @@ func awaitSize(ctx context.Context, h *transfer.Handle) (int64, error) {
 
 // joinSwarm waits until this node has joined the ring, and then starts or joins the download of a blob. The caller must
 // close the handle.
-func (m *Mirror) joinSwarm(ctx context.Context, want transfer.Want) (*transfer.Handle, error) {
+func (m *Mirror) joinSwarm(ctx context.Context, want transfer.BlobRequest) (*transfer.Handle, error) {
 	if err := m.ring.await(ctx); err != nil {
 		return nil, err
 	}

@@ -34,14 +34,16 @@ const (
 // are proxied from the upstream without verification or caching.
 type rangeBlob struct {
 	m    *Mirror
-	want transfer.Want // want.Size has already been checked
+	want transfer.BlobRequest // want.Size has already been checked
 	sent bytesBySource
 
 	swarm *transfer.Handle // once set, supplies all remaining parts
 	cold  io.ReadCloser    // the upstream's response for the next part; may be nil
 }
 
-func (m *Mirror) newRangeBlob(want transfer.Want) *rangeBlob { return &rangeBlob{m: m, want: want} }
+func (m *Mirror) newRangeBlob(want transfer.BlobRequest) *rangeBlob {
+	return &rangeBlob{m: m, want: want}
+}
 
 // Size implements Blob.
 func (b *rangeBlob) Size() int64 { return b.want.Size }

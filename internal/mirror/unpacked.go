@@ -12,7 +12,7 @@ import (
 // UnpackedLayer opens the unpacked layer d, which is size bytes long, from this node's disk or from other nodes. The
 // caller must have authorized access to the original layer, and must close the Blob.
 func (m *Mirror) UnpackedLayer(ctx context.Context, d oci.Digest, size int64) (Blob, error) {
-	return m.openWhole(ctx, transfer.Want{Repository: oci.UnpackedLayers(), Digest: d, Size: size})
+	return m.openWhole(ctx, transfer.BlobRequest{Repository: oci.UnpackedLayers(), Digest: d, Size: size})
 }
 
 // StoreUnpackedLayer is like UnpackedLayer, but for callers that will hard-link the blob's file. It blocks until the
@@ -37,7 +37,7 @@ func (m *Mirror) StoreUnpackedLayer(ctx context.Context, d oci.Digest, size int6
 		return err
 	}
 
-	return m.download(ctx, transfer.Want{Repository: oci.UnpackedLayers(), Digest: d, Size: size})
+	return m.download(ctx, transfer.BlobRequest{Repository: oci.UnpackedLayers(), Digest: d, Size: size})
 }
 
 // A skippingWriter is a progress callback that discards the data written to it. It seeks past file data instead of

@@ -133,7 +133,7 @@ func (s upstreamBackend) openBlob(ctx context.Context, ranged bool) (Blob, error
 
 // openChecked opens a blob for an authorized client. If an anonymous download is rejected, it retries with the client's
 // credentials. This is necessary if a public blob was evicted and has since become private.
-func (s upstreamBackend) openChecked(ctx context.Context, want transfer.Want) (Blob, error) {
+func (s upstreamBackend) openChecked(ctx context.Context, want transfer.BlobRequest) (Blob, error) {
 	b, err := s.m.openWhole(ctx, want)
 	if !want.Anonymous || !needsCredentials(ctx, err) {
 		return b, err
@@ -158,7 +158,7 @@ func needsCredentials(ctx context.Context, err error) bool {
 // arrives. The check needs the repository link. If a server owns the blob, it caches the link while downloading, which
 // saves an upstream request. If an agent owns the blob, the link is looked up in parallel with the download. The
 // caller must pass the blob to checkOpened.
-func (s upstreamBackend) openBeforeCheck(ctx context.Context, want transfer.Want) (Blob, error) {
+func (s upstreamBackend) openBeforeCheck(ctx context.Context, want transfer.BlobRequest) (Blob, error) {
 	s.m.names.startLinkCheck(ctx, s.cacheKey)
 	return s.m.openStreaming(ctx, want)
 }
@@ -299,7 +299,7 @@ func (s upstreamBackend) confirmRepoLink(ctx context.Context) error {
 	return err
 }
 
-func (s upstreamBackend) wantBlob(_ context.Context, inManifest int64) (transfer.Want, error) {
+func (s upstreamBackend) wantBlob(_ context.Context, inManifest int64) (transfer.BlobRequest, error) {
 	return s.want(inManifest), nil
 }
 

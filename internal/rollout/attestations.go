@@ -30,7 +30,7 @@ func (wr *Warmer) fetchAttestations(ctx context.Context, t *task) error {
 	}
 
 	// For an imported image, do not contact the upstream for content that was missing from the archive.
-	source := wr.parts.Images.Source(ctx, g.image.Repository, g.image.Digest)
+	source := wr.deps.Images.Source(ctx, g.image.Repository, g.image.Digest)
 	read := wr.fetchedManifests(ctx, source)
 	attestations, err := findAttestations(read, g)
 	if err != nil {
@@ -40,7 +40,7 @@ func (wr *Warmer) fetchAttestations(ctx context.Context, t *task) error {
 	var errs []error
 	manifests := slices.Clone(attestations)
 	for _, d := range attestations {
-		referrers, err := wr.parts.Images.Referrers(ctx, source, d)
+		referrers, err := wr.deps.Images.Referrers(ctx, source, d)
 		errs = append(errs, err)
 		for _, referrer := range referrers {
 			manifests = append(manifests, referrer.Digest)

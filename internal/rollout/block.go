@@ -164,7 +164,7 @@ func (o *Operator) childManifests(ctx context.Context, image oci.Image) (found [
 
 // readAnywhere reads the image's manifest from any node's cache. It falls back to image.Repository, if that is set.
 func (o *Operator) readAnywhere(ctx context.Context, image oci.Image) (oci.Manifest, error) {
-	images := o.parts.Images
+	images := o.deps.Images
 	mediaType, raw, err := images.HeldManifest(ctx, image.Digest)
 	if err != nil && image.Repository != (oci.Repository{}) {
 		if err = images.Allow(ctx, image.Repository, image.Digest); err == nil {

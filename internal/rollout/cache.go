@@ -23,7 +23,7 @@ type cache struct {
 // recently resolved first. An untagged manifest is omitted if an index in the same repository lists it. The result is
 // incomplete if ctx is cancelled.
 func (c *cache) storedNames(ctx context.Context) (names map[oci.Digest][]oci.Image, order []oci.Digest) {
-	all := c.parts.Images.Known()
+	all := c.deps.Images.Known()
 	known := make(map[oci.Image]bool, len(all))
 	for _, name := range all {
 		known[name] = true
@@ -34,10 +34,10 @@ func (c *cache) storedNames(ctx context.Context) (names map[oci.Digest][]oci.Ima
 			if d != name.Digest || name.Tag != "" {
 				delete(known, name.ByDigest().At(d))
 			}
-			if info, _ := c.parts.Store.Stat(d); !oci.IsIndexType(info.MediaType) || ctx.Err() != nil {
+			if info, _ := c.deps.Store.Stat(d); !oci.IsIndexType(info.MediaType) || ctx.Err() != nil {
 				return "", nil, oci.ErrNotFound // skip manifests that are not indexes
 			}
-			return c.parts.Store.PeekManifest(d)
+			return c.deps.Store.PeekManifest(d)
 		}, name.Digest, nil)
 	}
 
@@ -104,10 +104,10 @@ func (c *cache) list(ctx context.Context, also oci.Image) ([]imageapi.Image, err
 
 		var image imageapi.Image
 		if slices.ContainsFunc(stored.images, c.hasAll) {
-			image.Hosts = []string{c.parts.Members.Self().ID}
+			image.Hosts = []string{c.deps.Members.Self().ID}
 		}
 		if slices.ContainsFunc(stored.blobs, func(b oci.Descriptor) bool {
-			return c.parts.Transfers.IsReceiving(b.Digest)
+			return c.deps.Transfers.IsReceiving(b.Digest)
 		}) {
 			image.Receiving = 1
 		}
@@ -139,19 +139,19 @@ func (c *cache) remove(ctx context.Context, image oci.Image, parts []oci.Digest)
 		return err
 	}
 
-	c.parts.Images.ForgetTags(image)
-	c.parts.Images.RemoveRepoLink(image.Repository, image.Digest)
+	c.deps.Images.ForgetTags(image)
+	c.deps.Images.RemoveRepoLink(image.Repository, image.Digest)
 	for _, d := range parts {
 		if unlinked[d] {
-			c.parts.Images.RemoveRepoLink(image.Repository, d)
+			c.deps.Images.RemoveRepoLink(image.Repository, d)
 		} else {
-			c.parts.Images.RevokePublicAccess(ctx, image.Repository, d)
+			c.deps.Images.RevokePublicAccess(ctx, image.Repository, d)
 		}
 	}
 
 	var errs []error
 	for d := range unused {
-		errs = append(errs, c.parts.Images.Remove(image.Repository, d))
+		errs = append(errs, c.deps.Images.Remove(image.Repository, d))
 	}
 	return errors.Join(errs...)
 }
@@ -197,7 +197,7 @@ func (c *cache) watch(image oci.Image, blobs []oci.Digest) *rolloutpb.WatchReply
 	r := &rolloutpb.WatchReply{FromPeers: map[string]int64{}, Limit: c.cfg.DownloadLimit}
 	for _, d := range blobs {
 		r.Layers = append(r.Layers, c.layerProgress(d))
-		for id, bytes := range c.parts.Transfers.BytesBySender(d) {
+		for id, bytes := range c.deps.Transfers.BytesBySender(d) {
 			r.FromPeers[id] += bytes
 		}
 	}
@@ -214,12 +214,12 @@ func (c *cache) watch(image oci.Image, blobs []oci.Digest) *rolloutpb.WatchReply
 }
 
 func (c *cache) layerProgress(d oci.Digest) *rolloutpb.WatchReply_Layer {
-	if info, err := c.parts.Store.Stat(d); err == nil {
+	if info, err := c.deps.Store.Stat(d); err == nil {
 		return &rolloutpb.WatchReply_Layer{Bytes: info.Size}
 	}
 
-	layer := &rolloutpb.WatchReply_Layer{Receiving: c.parts.Transfers.IsReceiving(d)}
-	if h, ok := c.parts.Transfers.Holding(d); ok {
+	layer := &rolloutpb.WatchReply_Layer{Receiving: c.deps.Transfers.IsReceiving(d)}
+	if h, ok := c.deps.Transfers.Holding(d); ok {
 		layer.Pieces = sections(h.Have)
 		for i := h.Have.Next(0); i >= 0; i = h.Have.Next(i + 1) {
 			_, n := h.List.Bounds(i)

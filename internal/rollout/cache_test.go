@@ -22,10 +22,10 @@ func BenchmarkCache(b *testing.B) {
 	for i := range tags {
 		image.Tag = fmt.Sprint("v", i)
 		image.Digest = oci.FromBytes(oci.SHA256, []byte(image.Tag))
-		c.parts.Images.ExpireTag(image, time.Now())
+		c.deps.Images.ExpireTag(image, time.Now())
 	}
 
-	if err := c.parts.Store.Close(); err != nil {
+	if err := c.deps.Store.Close(); err != nil {
 		b.Fatal(err)
 	}
 	c = openCache(b, dir)
@@ -61,12 +61,12 @@ func openCache(b *testing.B, dir string) *cache {
 	}
 	b.Cleanup(upstreams.Close)
 
-	parts := mirror.Parts{Store: store, Upstreams: upstreams, Metrics: prometheus.NewRegistry()}
-	m := mirror.New(mirror.Default(), parts, log)
+	deps := mirror.Deps{Store: store, Upstreams: upstreams, Metrics: prometheus.NewRegistry()}
+	m := mirror.New(mirror.Default(), deps, log)
 	b.Cleanup(m.Stop)
 
 	return &cache{
-		env:    &env{parts: Parts{Store: store, Images: m.Images()}, log: log},
+		env:    &env{deps: Deps{Store: store, Images: m.Images()}, log: log},
 		warmer: &Warmer{},
 		walks:  make(chan struct{}, 1),
 	}

@@ -82,10 +82,10 @@ type client struct {
 // invoke makes a call to one member. It returns errGone if the member is not alive, errNoResponse if it cannot be
 // reached in time, and otherwise the member's own error.
 func invoke[Q, R proto.Message](ctx context.Context, cl *client, m member.Member, c call[Q, R], q Q) (r R, _ error) {
-	ctx, cancel := cl.parts.Peers.Latency.WithTimeout(ctx, c.timeout)
+	ctx, cancel := cl.deps.Peers.Latency.WithTimeout(ctx, c.timeout)
 	defer cancel()
 
-	if m.ID == cl.parts.Members.Self().ID {
+	if m.ID == cl.deps.Members.Self().ID {
 		// Clear any peer information in ctx, so that the handler treats this node as the caller.
 		return c.handle(cl.local, peer.NewContext(ctx, &peer.Peer{}), q)
 	}
@@ -93,13 +93,13 @@ func invoke[Q, R proto.Message](ctx context.Context, cl *client, m member.Member
 	if !m.Alive() {
 		return r, errGone
 	}
-	conn, err := cl.parts.Peers.Conn(m.PeerAddr)
+	conn, err := cl.deps.Peers.Conn(m.PeerAddr)
 	if err != nil {
 		return r, err
 	}
 
 	encoded := &emptypb.Empty{}
-	err = cl.parts.Peers.Watch(ctx, m, func(ctx context.Context) error {
+	err = cl.deps.Peers.Watch(ctx, m, func(ctx context.Context) error {
 		// Wait for the connection to become ready, in case the member has just restarted.
 		return peerid.Bind(conn, m.ID).Invoke(ctx, c.method, q, encoded, grpc.WaitForReady(true))
 	})
@@ -157,8 +157,8 @@ type outcome[R any] struct {
 func invokeAll[Q, R proto.Message](
 	ctx context.Context, cl *client, members []member.Member, c call[Q, R], q Q,
 ) []outcome[R] {
-	gathering, cancel := cl.parts.Peers.Latency.WithTimeout(ctx, gatherTimeout)
-	gathered := peers.Gather[emptypb.Empty](gathering, cl.parts.Peers, members, c.method, q)
+	gathering, cancel := cl.deps.Peers.Latency.WithTimeout(ctx, gatherTimeout)
+	gathered := peers.Gather[emptypb.Empty](gathering, cl.deps.Peers, members, c.method, q)
 	cancel()
 
 	outcomes := make([]outcome[R], len(members))
@@ -191,11 +191,11 @@ func invokeLeader[Q, R proto.Message](ctx context.Context, cl *client, c call[Q,
 			return r, err
 		}
 
-		leaderID := cl.parts.Catalog.Status().Leader
-		members := cl.parts.Members.Members()
+		leaderID := cl.deps.Catalog.Status().Leader
+		members := cl.deps.Members.Members()
 		err = errGone
 		if i := slices.IndexFunc(members, func(m member.Member) bool { return m.ID == leaderID }); i >= 0 {
-			call, cancel := cl.parts.Catalog.UntilReplaced(ctx, leaderID)
+			call, cancel := cl.deps.Catalog.UntilReplaced(ctx, leaderID)
 			r, err = invoke(call, cl, members[i], c, q)
 			cancel()
 		}

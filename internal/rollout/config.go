@@ -77,8 +77,8 @@ type Members interface {
 	Members() []member.Member // the result must not be modified
 }
 
-// Parts holds the dependencies of a Service. All are required.
-type Parts struct {
+// Deps holds the dependencies of a Service. All are required.
+type Deps struct {
 	Store     *blobstore.Store
 	Catalog   *catalog.Catalog
 	Hosted    *hosted.Registry

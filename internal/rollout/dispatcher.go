@@ -117,7 +117,7 @@ func (d *Dispatcher) Grants(secret string, repo oci.Repository) bool {
 // because a new host needs them most.
 func (d *Dispatcher) engineJobs() []warmupJob {
 	var first, others []warmupJob
-	self := d.parts.Members.Self()
+	self := d.deps.Members.Self()
 	p := d.follower.latest().plan
 	pinned := p.pinnedImages()
 	for _, w := range p.WarmupJobs {
@@ -299,7 +299,7 @@ func (d *Dispatcher) EngineStatus() imageapi.EngineStatus {
 	}
 
 	if r.Engine == "" {
-		s.NoMirror = d.parts.LacksMirror()
+		s.NoMirror = d.deps.LacksMirror()
 		return s
 	}
 

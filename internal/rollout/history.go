@@ -125,14 +125,14 @@ func (o *Operator) History(ctx context.Context, q imageapi.Request) (out imageap
 
 // history returns the pins and pushes of a tag, newest first. It returns oci.ErrNotFound if there are none.
 func (o *Operator) history(ctx context.Context, p *imagePlan, tag oci.Image) ([]imageapi.Push, error) {
-	raw, err := o.parts.Catalog.Setting(ctx, pinHistoryKeys+tag.String(), false)
+	raw, err := o.deps.Catalog.Setting(ctx, pinHistoryKeys+tag.String(), false)
 	if err != nil {
 		return nil, err
 	}
 
 	history := parsePinHistory(raw)
 	if o.kindOf(tag) == imageapi.Hosted {
-		pushes, err := o.parts.Hosted.History(ctx, tag)
+		pushes, err := o.deps.Hosted.History(ctx, tag)
 		if err != nil && !errors.Is(err, oci.ErrNotFound) {
 			return nil, err
 		}

@@ -79,7 +79,7 @@ func (o *Operator) Inspect(ctx context.Context, q imageapi.Request) (out imageap
 }
 
 func (o *Operator) kindOf(image oci.Image) string {
-	if o.parts.Hosted.Hosts(image.Repository) {
+	if o.deps.Hosted.Hosts(image.Repository) {
 		return imageapi.Hosted
 	}
 	return imageapi.Cached

@@ -37,7 +37,7 @@ func (o *Operator) Import(ctx context.Context, options imageapi.Import, r io.Rea
 	if err := o.checkServer(); err != nil {
 		return out, err
 	}
-	if o.parts.Hosted.Prefix() == "" {
+	if o.deps.Hosted.Prefix() == "" {
 		return out, fmt.Errorf("%w: importing images requires the hosted registry, but hosted.prefix is empty",
 			imageapi.ErrRefused)
 	}
@@ -45,7 +45,7 @@ func (o *Operator) Import(ctx context.Context, options imageapi.Import, r io.Rea
 		return out, err
 	}
 
-	im := archive.Import{Options: options, Registry: o.parts.Hosted, Store: o.parts.Store, ParseName: o.parseImported}
+	im := archive.Import{Options: options, Registry: o.deps.Hosted, Store: o.deps.Store, ParseName: o.parseImported}
 	im.Check = func(names, manifests []oci.Image) (err error) {
 		for _, m := range manifests {
 			if err := o.follower.latest().plan.Blocks.check(m.Repository, m.Digest); err != nil {
@@ -85,7 +85,7 @@ func (o *Operator) tagImported(ctx context.Context, names []oci.Image, replace b
 	var tags, pins []oci.Image
 	changesPlan := replace // replacing a hosted tag also moves its pin
 	for _, name := range names {
-		isHosted := o.parts.Hosted.Hosts(name.Repository)
+		isHosted := o.deps.Hosted.Hosts(name.Repository)
 		changesPlan = changesPlan || !isHosted
 		if name.Tag == "" {
 			continue
@@ -115,7 +115,7 @@ func (o *Operator) tagImported(ctx context.Context, names []oci.Image, replace b
 func (o *Operator) asImported(names []oci.Image) []imageapi.Image {
 	images := withNames(names)
 	for i, name := range names {
-		if !o.parts.Hosted.Hosts(name.Repository) {
+		if !o.deps.Hosted.Hosts(name.Repository) {
 			images[i].Kind = imageapi.Imported
 		}
 	}
@@ -147,7 +147,7 @@ func (o *Operator) removeImport(ctx context.Context, p *imagePlan, image oci.Ima
 // Export reads the manifests of the images that q selects, and returns an archive that is ready to be written. Pinned
 // tags are exported at their pinned digests.
 func (o *Operator) Export(ctx context.Context, q imageapi.Export) (*archive.Export, error) {
-	x := &archive.Export{Images: o.parts.Images, Registry: o.parts.Hosted, Resolve: o.current}
+	x := &archive.Export{Images: o.deps.Images, Registry: o.deps.Hosted, Resolve: o.current}
 	if q.Hosted || q.Imported {
 		return x, o.exportAll(ctx, x, q)
 	}
@@ -188,14 +188,14 @@ func (o *Operator) exportAll(ctx context.Context, x *archive.Export, q imageapi.
 		return err
 	}
 
-	content, err := o.parts.Catalog.Latest(ctx)
+	content, err := o.deps.Catalog.Latest(ctx)
 	if err != nil {
 		return err
 	}
 
-	for _, image := range o.parts.Hosted.Contents(content) {
+	for _, image := range o.deps.Hosted.Contents(content) {
 		isWanted := q.Imported
-		if o.parts.Hosted.Hosts(image.Repository) {
+		if o.deps.Hosted.Hosts(image.Repository) {
 			isWanted = q.Hosted
 		}
 		if !isWanted {

@@ -119,7 +119,7 @@ func (l *keepRuleSet) sync(v catalog.View, rules map[string]keepRule, digests ma
 		w.Image = w.Image.At(d)
 		w.Kept = true
 		w.Since = old.Since
-		w.Automatic = l.parts.Hosted.Hosts(w.Image.Repository) // limit the job, since any pusher can move the tag
+		w.Automatic = l.deps.Hosted.Hosts(w.Image.Repository) // limit the job, since any pusher can move the tag
 
 		wanted[w.key()] = true
 		if !reflect.DeepEqual(w, old) {
@@ -183,7 +183,7 @@ func (l *keepRuleSet) setErrors(errs map[string]error) (before map[string]error)
 
 // list returns all keep rules, sorted by name. Refresh errors are included only on the leader.
 func (l *keepRuleSet) list() (list []*rolloutpb.ListHostedReply_Keep) {
-	v := l.parts.Catalog.Local()
+	v := l.deps.Catalog.Local()
 	rules := l.all(v)
 	present := jobsByKeepRule(v)
 
@@ -292,9 +292,9 @@ func (o *Operator) checkUsable(ctx context.Context, image oci.Image, w warmupJob
 // followKeepRules periodically refreshes the keep rules while this node leads the catalog. It returns when ctx is done,
 // or immediately on an agent.
 func (o *Operator) followKeepRules(ctx context.Context) {
-	for o.parts.Members.Self().Server && sleep.For(ctx, o.cfg.PollInterval) == nil {
+	for o.deps.Members.Self().Server && sleep.For(ctx, o.cfg.PollInterval) == nil {
 		var failed map[string]error
-		if o.parts.Catalog.Status().Leader == o.parts.Members.Self().ID {
+		if o.deps.Catalog.Status().Leader == o.deps.Members.Self().ID {
 			failed = o.refreshKeepRules(ctx)
 		}
 
@@ -310,7 +310,7 @@ func (o *Operator) followKeepRules(ctx context.Context) {
 
 // refreshKeepRules resolves all keep rules and updates their warm-up jobs. It returns errors by rule name.
 func (o *Operator) refreshKeepRules(ctx context.Context) map[string]error {
-	v := o.parts.Catalog.Local()
+	v := o.deps.Catalog.Local()
 	rules := o.keepRules.all(v)
 	present := jobsByKeepRule(v)
 	if len(rules)+len(present) == 0 {

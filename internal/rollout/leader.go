@@ -69,9 +69,9 @@ func (l *leader) apply(ctx context.Context, q change) (removed []oci.Image, _ er
 	case isRemoval && len(q.Images) == 1:
 		return l.remove(ctx, q.Images[0], q.Kind == changeRemoveImport)
 	case q.Kind == changeRetag && len(q.Images) == 1:
-		return nil, l.parts.Hosted.Retag(ctx, q.Images[0], q.Node)
+		return nil, l.deps.Hosted.Retag(ctx, q.Images[0], q.Node)
 	case q.Kind == changeSetTags:
-		return nil, l.parts.Hosted.SetTags(ctx, q.Images, q.Node, q.Replace)
+		return nil, l.deps.Hosted.SetTags(ctx, q.Images, q.Node, q.Replace)
 	case q.Kind == changeRenew:
 		return nil, l.transactIfNeeded(ctx, func(v catalog.View) []catalog.Action { return renewals(v, q.Images) })
 	}
@@ -129,7 +129,7 @@ func (l *leader) decideImage(v catalog.View, q change, image oci.Image) ([]catal
 		return nil, fmt.Errorf("pin of %s: %w", name, oci.ErrNotFound)
 	case q.Kind == changeUnpin:
 		return append([]catalog.Action{catalog.Unpin{Name: name}}, unmarkHold(v, image)...), nil
-	case !exists && l.parts.Hosted.Hosts(image.Repository):
+	case !exists && l.deps.Hosted.Hosts(image.Repository):
 		return nil, fmt.Errorf("%s: %w", image.ByDigest(), oci.ErrNotFound)
 	case q.Kind == changeWarm:
 		do, err := decideWarmupJob(v, q.warmupJob(image), q.Extend)
@@ -244,9 +244,9 @@ var errTooManyWarmupJobs = fmt.Errorf("%w: too many images are kept warm", image
 func (l *leader) remove(ctx context.Context, image oci.Image, isImport bool) (removed []oci.Image, err error) {
 	switch {
 	case isImport:
-		removed, err = l.parts.Hosted.RemoveImport(ctx, image)
-	case l.parts.Hosted.Hosts(image.Repository):
-		removed, err = l.parts.Hosted.Remove(ctx, image)
+		removed, err = l.deps.Hosted.RemoveImport(ctx, image)
+	case l.deps.Hosted.Hosts(image.Repository):
+		removed, err = l.deps.Hosted.Remove(ctx, image)
 	default:
 		removed = []oci.Image{image.ByDigest()}
 	}
@@ -274,7 +274,7 @@ func (l *leader) forget(ctx context.Context, images []oci.Image) error {
 // deleteExpired deletes expired warm-up jobs, running-image records and pin histories if this node is the leader. It
 // ignores errors, because the next call retries.
 func (l *leader) deleteExpired(ctx context.Context) {
-	if !l.parts.Members.Self().Server {
+	if !l.deps.Members.Self().Server {
 		return
 	}
 	_ = l.transactIfNeeded(ctx, func(v catalog.View) (actions []catalog.Action) {

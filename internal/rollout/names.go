@@ -151,7 +151,7 @@ func (o *Operator) knownDigests(ctx context.Context, image oci.Image) (map[oci.D
 		}
 	}
 
-	for s := range o.parts.Catalog.Local().Settings(pinHistoryKeys+image.Repository.String()+":", "") {
+	for s := range o.deps.Catalog.Local().Settings(pinHistoryKeys+image.Repository.String()+":", "") {
 		for _, pin := range parsePinHistory(s.Value) {
 			known[pin.Digest] = true
 		}

@@ -141,7 +141,7 @@ func (o *Operator) warmPushed(ctx context.Context, p *push) error {
 func (o *Operator) checkPushLimits(ctx context.Context, repo oci.Repository, d oci.Digest) error {
 	parts, size := 1, 0
 	for queue := []oci.Digest{d}; len(queue) > 0; queue = queue[1:] {
-		mediaType, raw, err := o.parts.Images.Manifest(ctx, repo, queue[0])
+		mediaType, raw, err := o.deps.Images.Manifest(ctx, repo, queue[0])
 		if err != nil {
 			return err
 		}

@@ -90,7 +90,7 @@ func (o *Operator) begin(ctx context.Context, q imageapi.Request, needTags bool)
 // checkServer returns imageapi.ErrNotServer if this node is an agent. The check exists only to give a clear error
 // message, since other nodes would reject the agent's calls anyway.
 func (o *Operator) checkServer() error {
-	if !o.parts.Members.Self().Server {
+	if !o.deps.Members.Self().Server {
 		return fmt.Errorf("%w; use p2pctl node ls to list the servers", imageapi.ErrNotServer)
 	}
 	return nil
@@ -102,7 +102,7 @@ func isServer(m member.Member) bool { return m.Server }
 // members returns the members for which keep returns true, sorted by ID. A nil keep selects all. Members that have left
 // the farm are skipped.
 func (o *Operator) members(keep func(member.Member) bool) []member.Member {
-	all := slices.DeleteFunc(slices.Clone(o.parts.Members.Members()), func(m member.Member) bool {
+	all := slices.DeleteFunc(slices.Clone(o.deps.Members.Members()), func(m member.Member) bool {
 		unwanted := keep != nil && !keep(m)
 		return m.State == member.Left || unwanted
 	})
@@ -117,7 +117,7 @@ func (o *Operator) resolve(ctx context.Context, image oci.Image) (oci.Image, err
 		return image, nil
 	}
 
-	at := o.parts.Members.Self()
+	at := o.deps.Members.Self()
 	others := o.members(func(m member.Member) bool { return m.Alive() && m.Egress && m.Server })
 	if !at.Egress && len(others) > 0 {
 		at = others[0]
@@ -141,10 +141,10 @@ func (o *Operator) current(ctx context.Context, image oci.Image) (oci.Image, err
 		return image, err
 	}
 
-	if err := o.parts.Images.Allow(ctx, image.Repository, image.Digest); err != nil {
+	if err := o.deps.Images.Allow(ctx, image.Repository, image.Digest); err != nil {
 		return image, err
 	}
-	if _, _, err := o.parts.Images.Manifest(ctx, image.Repository, image.Digest); err != nil {
+	if _, _, err := o.deps.Images.Manifest(ctx, image.Repository, image.Digest); err != nil {
 		return image, err
 	}
 
@@ -164,8 +164,8 @@ func (o *Operator) served(ctx context.Context, p *imagePlan, image oci.Image, fo
 	if !image.Digest.IsZero() {
 		return image, nil
 	}
-	if o.parts.Hosted.Hosts(image.Repository) {
-		image.Digest, err = o.parts.Images.Current(ctx, image.Repository, image.Tag)
+	if o.deps.Hosted.Hosts(image.Repository) {
+		image.Digest, err = o.deps.Images.Current(ctx, image.Repository, image.Tag)
 		return image, err
 	}
 
@@ -249,7 +249,7 @@ func withNames(names []oci.Image) (images []imageapi.Image) {
 
 // commit asks the leader to apply a change. For a removal, it returns the removed names.
 func (o *Operator) commit(ctx context.Context, q change) (removed []oci.Image, _ error) {
-	q.Node = o.parts.Members.Self().ID
+	q.Node = o.deps.Members.Self().ID
 	r, err := invokeLeader(ctx, o.client, callChange, q.encode())
 	if err != nil {
 		return nil, err
@@ -275,7 +275,7 @@ func (o *Operator) publish(ctx context.Context, q change) (imageapi.Result, erro
 	out.Failed = failed
 	out.Engines = engines(synced)
 	for i, image := range out.Images {
-		out.Images[i].Private = o.parts.Images.NeedsCredentials(ctx, image.Name)
+		out.Images[i].Private = o.deps.Images.NeedsCredentials(ctx, image.Name)
 		out.Images[i].Bearer = o.cfg.Bearer && image.Name.Repository.Upstream == o.cfg.Names.Default
 	}
 

@@ -21,8 +21,8 @@ import (
 // alarmTTL is how long an alarm lasts after a failed pull of a pinned image.
 const alarmTTL = 5 * time.Minute
 
-// PinsParts holds the dependencies of Pins. All are required.
-type PinsParts struct {
+// PinsDeps holds the dependencies of Pins. All are required.
+type PinsDeps struct {
 	Store   *blobstore.Store
 	Catalog *catalog.Catalog
 	Members Members
@@ -36,7 +36,7 @@ type PinsParts struct {
 // Pins is separate from Service to avoid a dependency cycle: the mirror needs Pins, and the Service needs the mirror to
 // fetch images.
 type Pins struct {
-	deps     PinsParts
+	pinsDeps PinsDeps
 	logger   *slog.Logger
 	follower *follower
 
@@ -47,14 +47,14 @@ type Pins struct {
 
 // NewPins returns a Pins initialized with the plan that this node last saved to disk. The caller must pass the result
 // to New, because the plan is updated only while the Service that New creates is running.
-func NewPins(cfg Config, parts PinsParts, log *slog.Logger) *Pins {
+func NewPins(cfg Config, deps PinsDeps, log *slog.Logger) *Pins {
 	read := func(ctx context.Context, knownHash []byte) (catalog.Plan, error) {
-		if parts.Catalog.ID() == "" { // without a catalog there is no leader to wait for
+		if deps.Catalog.ID() == "" { // without a catalog there is no leader to wait for
 			return catalog.Plan{}, fmt.Errorf("%w: this node has no catalog yet", catalog.ErrNoQuorum)
 		}
-		return parts.Catalog.Plan(ctx, knownHash)
+		return deps.Catalog.Plan(ctx, knownHash)
 	}
-	return &Pins{deps: parts, logger: log, follower: newFollower(cfg, read), failures: map[oci.Image]time.Time{}}
+	return &Pins{pinsDeps: deps, logger: log, follower: newFollower(cfg, read), failures: map[oci.Image]time.Time{}}
 }
 
 // Pinned implements mirror.Pins. It returns the digest to which a tag is pinned, if any. It may wait up to
@@ -62,7 +62,7 @@ func NewPins(cfg Config, parts PinsParts, log *slog.Logger) *Pins {
 func (p *Pins) Pinned(ctx context.Context, repo oci.Repository, tag string) (oci.Digest, bool) {
 	name := oci.Image{Repository: repo, Tag: tag}
 	arrived := cmp.Or(auth.CallerOf(ctx).Arrived, time.Now())
-	if p.follower.lacksPlan() && p.deps.Joined(ctx) == nil && p.isPlanAnnounced() {
+	if p.follower.lacksPlan() && p.pinsDeps.Joined(ctx) == nil && p.isPlanAnnounced() {
 		p.follower.awaitFirstPlan(ctx, arrived)
 	}
 	return p.follower.pinned(ctx, name, arrived)
@@ -76,7 +76,7 @@ func (p *Pins) KnownPins() []imageapi.Pin { return p.follower.latest().plan.sort
 func (p *Pins) LacksPins() bool { return p.follower.lacksPlan() && p.isPlanAnnounced() }
 
 func (p *Pins) isPlanAnnounced() bool {
-	return slices.ContainsFunc(p.deps.Members.Members(), func(m member.Member) bool {
+	return slices.ContainsFunc(p.pinsDeps.Members.Members(), func(m member.Member) bool {
 		return m.Alive() && m.PlanVersion != 0
 	})
 }
@@ -166,7 +166,7 @@ func (p *Pins) isPartOf(image, d oci.Digest) bool {
 	isManifest := false
 	c, _ := readContent(func(manifest oci.Digest) (string, []byte, error) {
 		isManifest = isManifest || manifest == d
-		return p.deps.Store.PeekManifest(manifest)
+		return p.pinsDeps.Store.PeekManifest(manifest)
 	}, image, nil)
 	_, isBlob := c.sizes[d]
 	return isManifest || isBlob

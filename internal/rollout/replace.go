@@ -13,8 +13,8 @@ import (
 // replacements returns the tags that importing the given images would move to a different digest. It does not query
 // upstreams.
 func (o *Operator) replacements(ctx context.Context, names []oci.Image) (found []imageapi.Replacement, _ error) {
-	parts := o.parts
-	v, err := parts.Catalog.Latest(ctx)
+	deps := o.deps
+	v, err := deps.Catalog.Latest(ctx)
 	if err != nil {
 		return nil, err
 	}
@@ -32,7 +32,7 @@ func (o *Operator) replacements(ctx context.Context, names []oci.Image) (found [
 		}
 
 		r := imageapi.Replacement{Name: name, Kind: o.kindOf(name), Old: cached[name.ByTag()]}
-		if stored, ok := v.Tag(parts.Hosted.StorageOf(name.Repository).Path, name.Tag); ok {
+		if stored, ok := v.Tag(deps.Hosted.StorageOf(name.Repository).Path, name.Tag); ok {
 			r.Old = stored.Digest
 			if r.Kind == imageapi.Cached {
 				r.Kind = imageapi.Imported

@@ -55,7 +55,7 @@ func callerID(ctx context.Context, claimed string) string {
 
 func (s *server) withEngine(r *rolloutpb.HostReply, images []oci.Image) *rolloutpb.HostReply {
 	r.Engine = s.dispatcher.describeEngine(images...)
-	r.NoEngine = r.GetEngine().GetName() == "" && !r.GetEngine().GetNoMirror() && !s.parts.HasClients()
+	r.NoEngine = r.GetEngine().GetName() == "" && !r.GetEngine().GetNoMirror() && !s.deps.HasClients()
 	return r
 }
 
@@ -107,7 +107,7 @@ func (s *server) Resolve(ctx context.Context, q *rolloutpb.ResolveRequest) (*rol
 	if err != nil {
 		return nil, err
 	}
-	d, err := s.parts.Images.Current(ctx, image.Repository, image.Tag)
+	d, err := s.deps.Images.Current(ctx, image.Repository, image.Tag)
 	return &rolloutpb.ResolveReply{Digest: d.String()}, err
 }
 
@@ -116,10 +116,10 @@ func (s *server) LastKnown(ctx context.Context, q *rolloutpb.LastKnownRequest) (
 	if err != nil {
 		return nil, err
 	}
-	if d := s.parts.Images.ImportedTag(ctx, image.Repository, image.Tag); !d.IsZero() {
+	if d := s.deps.Images.ImportedTag(ctx, image.Repository, image.Tag); !d.IsZero() {
 		return &rolloutpb.LastKnownReply{Digest: d.String()}, nil
 	}
-	d, age := s.parts.Images.LastKnown(image.Repository, image.Tag, q.GetForAll())
+	d, age := s.deps.Images.LastKnown(image.Repository, image.Tag, q.GetForAll())
 	return &rolloutpb.LastKnownReply{Digest: d.String(), AgeNs: int64(age)}, nil
 }
 
@@ -191,7 +191,7 @@ func (s *server) ListHosted(ctx context.Context, q *rolloutpb.ListRequest) (*rol
 		return nil, err
 	}
 
-	images, err := s.parts.Hosted.Images(ctx)
+	images, err := s.deps.Hosted.Images(ctx)
 	r := &rolloutpb.ListHostedReply{Images: encodeImages(filter{image, digests}.apply(images))}
 	if q.GetImage() == "" && len(digests) == 0 {
 		r.Keeps = s.leader.keepRules.list()
@@ -200,7 +200,7 @@ func (s *server) ListHosted(ctx context.Context, q *rolloutpb.ListRequest) (*rol
 }
 
 func (s *server) Retain(ctx context.Context, q *rolloutpb.RetainRequest) (*rolloutpb.RetainReply, error) {
-	retention, err := s.parts.Hosted.Retain(ctx, q.GetDryRun())
+	retention, err := s.deps.Hosted.Retain(ctx, q.GetDryRun())
 	return encodeRetention(retention), err
 }
 

@@ -44,8 +44,8 @@ type Service struct {
 
 // New returns a Service. It immediately protects the images in the saved plan from eviction. Call Run to keep the plan
 // up to date.
-func New(cfg Config, pins *Pins, parts Parts, log *slog.Logger) *Service {
-	e := &env{cfg: cfg, parts: parts, log: log}
+func New(cfg Config, pins *Pins, deps Deps, log *slog.Logger) *Service {
+	e := &env{cfg: cfg, deps: deps, log: log}
 	f := pins.follower
 	s := &Service{env: e, Pins: pins, Warmer: newWarmer(e, pins), follower: f, keepRules: &keepRuleSet{env: e}}
 
@@ -91,7 +91,7 @@ func (s *Service) Run(ctx context.Context) error {
 			return nil
 		}
 
-		if err := s.parts.Store.UnlessDiskHangs(s.follower.save); err != nil {
+		if err := s.deps.Store.UnlessDiskHangs(s.follower.save); err != nil {
 			s.log.Warn("cannot save pins to disk, keeping them in memory only", slog.Any("error", err))
 		}
 
@@ -124,7 +124,7 @@ func (s *Service) planChanged(old, now *imagePlan) {
 			return o.Image.ByTag() == w.Image.ByTag()
 		})
 		if _, pinned := now.Pins[w.Image.ByTag()]; w.Image.Tag != "" && !known && !followed && !pinned {
-			s.parts.Images.ExpireTag(w.Image, w.Since)
+			s.deps.Images.ExpireTag(w.Image, w.Since)
 		}
 	}
 
@@ -138,14 +138,14 @@ func (s *Service) planChanged(old, now *imagePlan) {
 	for name, pin := range now.Pins {
 		isNew := old.Pins[name].Name != pin.Name || old.Pins[name].Held
 		if isNew && !pin.Held { // skip holds, because the deployment may still fail
-			s.parts.Images.ExpireTag(pin.Name, time.Now())
+			s.deps.Images.ExpireTag(pin.Name, time.Now())
 		}
 	}
 }
 
 // maxPlanAge returns the age at which the background loop refreshes this node's copy of the plan.
 func (s *Service) maxPlanAge() time.Duration {
-	if r := s.follower.latest(); r.succeeded() && s.parts.Catalog.AnnouncesPlan(r.plan.Hash) {
+	if r := s.follower.latest(); r.succeeded() && s.deps.Catalog.AnnouncesPlan(r.plan.Hash) {
 		return announcedPlanTTL
 	}
 	return planTTL
@@ -154,7 +154,7 @@ func (s *Service) maxPlanAge() time.Duration {
 // MembersChanged tells the Service that members have joined or left. It does not block.
 func (s *Service) MembersChanged() {
 	var alive int64
-	for _, m := range s.parts.Members.Members() {
+	for _, m := range s.deps.Members.Members() {
 		if m.Alive() {
 			alive++
 		}
@@ -162,7 +162,7 @@ func (s *Service) MembersChanged() {
 
 	if before := s.alive.Swap(alive); alive > before {
 		s.follower.restartGrace()
-	} else if alive < before && s.parts.Members.Self().Server {
+	} else if alive < before && s.deps.Members.Self().Server {
 		chans.Notify(s.Warmer.wake) // this server may need to take over another server's images
 	}
 }

@@ -150,7 +150,7 @@ func (s *scheduler) pull(ctx context.Context, w warmupJob) {
 // up and returns an error.
 func (s *scheduler) acquireSlot(ctx context.Context, limit int, isUnneeded func() bool) (release func(), err error) {
 	request := func(ctx context.Context, action rolloutpb.SlotRequest_Action) (acquired bool, _ error) {
-		q := &rolloutpb.SlotRequest{Action: action, Limit: int64(limit), Node: s.parts.Members.Self().ID}
+		q := &rolloutpb.SlotRequest{Action: action, Limit: int64(limit), Node: s.deps.Members.Self().ID}
 		r, err := invokeLeader(ctx, s.client, callSlot, q)
 		return r.GetAcquired(), err
 	}

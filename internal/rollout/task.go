@@ -168,14 +168,14 @@ func (wr *Warmer) fetchContent(ctx context.Context, t *task, c content) error {
 	if err := wr.fetchBlobs(ctx, t.target.image.Repository, c.blobs); err != nil {
 		return err
 	}
-	wr.parts.Warmed(t.target.image.Repository, c.blobs)
+	wr.deps.Warmed(t.target.image.Repository, c.blobs)
 	return nil
 }
 
 // fetchedManifests returns a manifestReader that fetches manifests from repo and stores them on this node.
 func (wr *Warmer) fetchedManifests(ctx context.Context, repo oci.Repository) manifestReader {
 	return func(d oci.Digest) (string, []byte, error) {
-		mediaType, raw, err := wr.parts.Images.Manifest(ctx, repo, d)
+		mediaType, raw, err := wr.deps.Images.Manifest(ctx, repo, d)
 		if err == nil {
 			err = wr.checkStored(d)
 		}
@@ -216,7 +216,7 @@ func (wr *Warmer) checkPlatform(ctx context.Context, g target, c content) error 
 	if err := wr.fetchBlob(ctx, g.image.Repository, config); err != nil {
 		return err
 	}
-	_, raw, err := wr.parts.Store.PeekManifest(config.Digest)
+	_, raw, err := wr.deps.Store.PeekManifest(config.Digest)
 	if err != nil {
 		return fmt.Errorf("read the image's configuration: %v", err) //nolint:errorlint // "not found" here is not final
 	}
@@ -228,7 +228,7 @@ func (wr *Warmer) checkPlatform(ctx context.Context, g target, c content) error 
 // or must have been pulled through the farm. This prevents an agent from obtaining private images with the farm's
 // credentials by claiming to run them (P12).
 func (wr *Warmer) allow(ctx context.Context, g target) error {
-	images := wr.parts.Images
+	images := wr.deps.Images
 	repo := g.image.Repository
 	d := g.image.Digest
 
@@ -245,7 +245,7 @@ func (wr *Warmer) allow(ctx context.Context, g target) error {
 // untrusted. It stops at the first missing blob.
 func (wr *Warmer) correctSizes(ctx context.Context, repo oci.Repository, c content) error {
 	for _, blob := range c.blobs {
-		size, err := wr.parts.Images.Size(ctx, repo, blob.Digest)
+		size, err := wr.deps.Images.Size(ctx, repo, blob.Digest)
 		if err != nil {
 			return layerError(repo, blob.Digest, err)
 		}
@@ -258,9 +258,9 @@ func (wr *Warmer) correctSizes(ctx context.Context, repo oci.Repository, c conte
 
 // checkStored verifies that a newly fetched blob is on disk. Its error includes the store's alarm message.
 func (wr *Warmer) checkStored(d oci.Digest) error {
-	if _, err := wr.parts.Store.Stat(d); err != nil {
+	if _, err := wr.deps.Store.Stat(d); err != nil {
 		return fmt.Errorf("cannot store the image because there is not enough space, or the disk is failing: %s",
-			wr.parts.Store.Usage().Alarm)
+			wr.deps.Store.Usage().Alarm)
 	}
 	return nil
 }
@@ -272,7 +272,7 @@ func (wr *Warmer) reserve(t *task, c content) (err error) {
 	defer wr.updating.Unlock()
 
 	automatic := !t.target.pinned && wr.follower.latest().plan.isAutomatic(t.target.image) // includes running images
-	capacity := wr.parts.Store.Capacity()
+	capacity := wr.deps.Store.Capacity()
 	if automatic {
 		capacity /= 2
 	}
@@ -309,7 +309,7 @@ func (wr *Warmer) checkKeptSpace(g target, wanted map[oci.Digest]int64) error {
 		}
 	}
 
-	free := wr.cfg.MaxKept - wr.parts.Store.Usage().HostedBytes
+	free := wr.cfg.MaxKept - wr.deps.Store.Usage().HostedBytes
 	missing := int64(0)
 	if g.running {
 		free /= 2
@@ -334,7 +334,7 @@ func (wr *Warmer) checkSpace(wanted map[oci.Digest]int64, capacity int64) error 
 	for _, t := range wr.currentTasks() {
 		s := t.state()
 		for d, size := range s.content.sizes {
-			if _, err := wr.parts.Store.Stat(d); err == nil || s.reserved {
+			if _, err := wr.deps.Store.Stat(d); err == nil || s.reserved {
 				sizes[d] = size
 			}
 		}
@@ -343,7 +343,7 @@ func (wr *Warmer) checkSpace(wanted map[oci.Digest]int64, capacity int64) error 
 	missing := int64(0)
 	free := capacity
 	for d, size := range sizes {
-		info, err := wr.parts.Store.Stat(d)
+		info, err := wr.deps.Store.Stat(d)
 		if _, isWanted := wanted[d]; isWanted && err != nil {
 			missing += size
 		} else if err != nil {
@@ -390,7 +390,7 @@ func (wr *Warmer) fetchBlobs(ctx context.Context, repo oci.Repository, blobs []o
 }
 
 func (wr *Warmer) fetchBlob(ctx context.Context, repo oci.Repository, blob oci.Descriptor) error {
-	if err := wr.parts.Images.Fetch(ctx, repo, blob); err != nil {
+	if err := wr.deps.Images.Fetch(ctx, repo, blob); err != nil {
 		return layerError(repo, blob.Digest, err)
 	}
 	return wr.checkStored(blob.Digest)
@@ -432,9 +432,9 @@ func (wr *Warmer) progress(tasks ...*task) *rolloutpb.HostReply {
 
 	for d, size := range sizes {
 		h.Total += size
-		if _, err := wr.parts.Store.Stat(d); err != nil {
+		if _, err := wr.deps.Store.Stat(d); err != nil {
 			h.Ready = false
-			size = min(size, wr.parts.Store.ReceivedBytes(d))
+			size = min(size, wr.deps.Store.ReceivedBytes(d))
 		}
 		h.Bytes += size
 	}

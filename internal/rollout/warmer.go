@@ -77,9 +77,9 @@ func (wr *Warmer) targets(p *imagePlan, self member.Member) map[target]bool {
 func (wr *Warmer) serverTargets(p *imagePlan, self member.Member) []target {
 	var all []target
 	platforms := map[string]bool{wr.cfg.Platform: true}
-	v := wr.parts.Catalog.Local()
+	v := wr.deps.Catalog.Local()
 	for r, until := range runningImages(v) {
-		if !expired(until) && p.Blocks.checkImage(wr.parts.Store.PeekManifest, r.image) == nil {
+		if !expired(until) && p.Blocks.checkImage(wr.deps.Store.PeekManifest, r.image) == nil {
 			all = append(all, target{image: r.image, platforms: r.platform, running: true})
 			platforms[r.platform] = true
 		}
@@ -92,15 +92,15 @@ func (wr *Warmer) serverTargets(p *imagePlan, self member.Member) []target {
 	}
 
 	all = slices.DeleteFunc(all, func(g target) bool { // hosted and imported blobs are already replicated
-		_, isImported := v.Manifest(wr.parts.Hosted.StorageOf(g.image.Repository).Path, g.image.Digest)
-		return isImported || wr.parts.Hosted.Hosts(g.image.Repository)
+		_, isImported := v.Manifest(wr.deps.Hosted.StorageOf(g.image.Repository).Path, g.image.Digest)
+		return isImported || wr.deps.Hosted.Hosts(g.image.Repository)
 	})
 	if len(all) == 0 {
 		return nil
 	}
 
 	servers := []string{self.ID}
-	for _, m := range wr.parts.Members.Members() {
+	for _, m := range wr.deps.Members.Members() {
 		if m.Server && m.Alive() && m.ID != self.ID {
 			servers = append(servers, m.ID)
 		}
@@ -150,7 +150,7 @@ func (wr *Warmer) update() map[target]*task {
 		}
 	}
 
-	for g := range wr.targets(wr.follower.latest().plan, wr.parts.Members.Self()) {
+	for g := range wr.targets(wr.follower.latest().plan, wr.deps.Members.Self()) {
 		add(g)
 		if tasks[g].state().content.attested {
 			add(g.forAttestations())
@@ -180,7 +180,7 @@ func (wr *Warmer) update() map[target]*task {
 
 // storedPart lists g's manifests and blobs, using only the manifests that are stored locally.
 func (wr *Warmer) storedPart(g target) content {
-	read := wr.parts.Store.Manifest
+	read := wr.deps.Store.Manifest
 	roots := []oci.Digest{g.image.Digest}
 	if g.attestations {
 		roots, _ = findAttestations(read, g)
@@ -202,7 +202,7 @@ func (wr *Warmer) protect() {
 	for _, t := range wr.currentTasks() {
 		maps.Copy(kept, t.state().content.sizes)
 	}
-	wr.parts.Store.Keep(kept)
+	wr.deps.Store.Keep(kept)
 }
 
 // check verifies that this node can fetch the images' manifests and has space for their layers. It also triggers an
@@ -221,7 +221,7 @@ func (wr *Warmer) check(ctx context.Context, images []oci.Image, platforms []str
 		wr.retryNow(g.forAttestations())
 	}
 
-	return wr.checkSpace(sizes, wr.parts.Store.Capacity())
+	return wr.checkSpace(sizes, wr.deps.Store.Capacity())
 }
 
 func (wr *Warmer) retryNow(g target) {
@@ -255,7 +255,7 @@ func (wr *Warmer) tasksOf(ctx context.Context, images []oci.Image, platforms []s
 // manifests if they are pinned.
 func (wr *Warmer) sync(ctx context.Context, images []oci.Image) error {
 	tasks := wr.update()
-	errs := []error{wr.parts.Store.UnlessDiskHangs(wr.follower.save)}
+	errs := []error{wr.deps.Store.UnlessDiskHangs(wr.follower.save)}
 	for _, image := range images {
 		if t := tasks[wr.pinTarget(image)]; t != nil && !wr.attempt(ctx, t) {
 			errs = append(errs, t.state().err, ctx.Err())

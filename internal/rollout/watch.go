@@ -18,14 +18,14 @@ const maxWatched = 1024
 // Layers returns an image's layers for every platform whose manifest is stored in the farm. It does not query the
 // upstream. It returns oci.ErrTooLarge if the image has more than maxWatched blobs.
 func (o *Operator) Layers(ctx context.Context, image oci.Image) (imageapi.Swarm, error) {
-	parts := o.parts
+	deps := o.deps
 	s := imageapi.Swarm{Image: image}
 
 	c, _ := readContent(func(d oci.Digest) (string, []byte, error) { // some platforms may not be cached
-		if mediaType, raw, err := parts.Store.PeekManifest(d); err == nil {
+		if mediaType, raw, err := deps.Store.PeekManifest(d); err == nil {
 			return mediaType, raw, nil
 		}
-		return parts.Images.HeldManifest(ctx, d)
+		return deps.Images.HeldManifest(ctx, d)
 	}, image.Digest, nil)
 	if len(c.blobs) == 0 {
 		return s, fmt.Errorf("list the layers of %s: %w", image, oci.ErrNotFound)

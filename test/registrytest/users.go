@@ -28,7 +28,7 @@ func (s settings) SetSetting(context.Context, string, []byte) error { return nil
 // "password of " followed by the user name.
 func WithPermissions(t testing.TB, perms string) HostedSetup {
 	t.Helper()
-	farm := settings{access.RightsKey: perms}
+	farm := settings{access.PermissionsKey: perms}
 	for _, name := range []string{"alice", "bob"} {
 		hash, err := bcrypt.GenerateFromPassword([]byte("password of "+name), bcrypt.MinCost)
 		if err != nil {

@@ -57,7 +57,7 @@ type Observer interface {
 
 // A Store holds a blob's pieces on this node. Its methods take the piece list because the list can be replaced.
 type Store interface {
-	// ReadPiece returns piece i in a buffer from Parts.Buffers.
+	// ReadPiece returns piece i in a buffer from Deps.Buffers.
 	ReadPiece(ctx context.Context, list *piece.List, i int) (*[]byte, error)
 	// OpenPiece returns a file positioned at piece i, or nil if the piece is only available through ReadPiece. The
 	// caller must close the file.

@@ -31,8 +31,8 @@ type Config struct {
 	Budget      int64 // limit on incoming bytes in flight
 }
 
-// Parts holds the dependencies shared by a node's exchanges.
-type Parts struct {
+// Deps holds the dependencies shared by a node's exchanges.
+type Deps struct {
 	Peers   *peers.Network
 	Lookup  func(id string) (member.Member, bool) // finds a member, whether it is alive or not
 	Buffers *piece.Buffers
@@ -64,15 +64,15 @@ type Resources struct {
 }
 
 // NewResources returns the Resources to be shared by all exchanges on a node.
-func NewResources(cfg Config, parts Parts) *Resources {
+func NewResources(cfg Config, deps Deps) *Resources {
 	return &Resources{
 		cfg:              cfg,
-		peers:            parts.Peers,
-		lookup:           parts.Lookup,
-		buffers:          parts.Buffers,
-		traffic:          parts.Traffic,
-		group:            parts.Group,
-		upstreamBytes:    parts.UpstreamBytes,
+		peers:            deps.Peers,
+		lookup:           deps.Lookup,
+		buffers:          deps.Buffers,
+		traffic:          deps.Traffic,
+		group:            deps.Group,
+		upstreamBytes:    deps.UpstreamBytes,
 		start:            time.Now(),
 		recentNeighbours: recent.NewSet[string](timing.HintTTL),
 		pieceTimes:       latency.Meter{Max: timing.MaxHedgeDelay},

@@ -32,8 +32,8 @@ const (
 // An OpenFunc is like Upstream.Blob, but opens n bytes starting at offset off.
 type OpenFunc func(ctx context.Context, a Access, d oci.Digest, off, n int64) (Body, error)
 
-// Parts are the dependencies of Upstreams.
-type Parts struct {
+// Deps holds the dependencies of Upstreams.
+type Deps struct {
 	Upstream Upstream
 	// Connections returns the maximum number of concurrent range requests per blob for a repository.
 	Connections func(oci.Repository) int
@@ -61,14 +61,14 @@ type Upstreams struct {
 }
 
 // New returns an Upstreams that buffers up to about budget bytes of pieces in memory.
-func New(budget int64, parts Parts, log *slog.Logger) *Upstreams {
+func New(budget int64, deps Deps, log *slog.Logger) *Upstreams {
 	return &Upstreams{
 		budget:      budget,
-		upstream:    parts.Upstream,
-		connections: parts.Connections,
-		proxy:       parts.Proxy,
-		buffers:     parts.Buffers,
-		traffic:     parts.Traffic,
+		upstream:    deps.Upstream,
+		connections: deps.Connections,
+		proxy:       deps.Proxy,
+		buffers:     deps.Buffers,
+		traffic:     deps.Traffic,
 		log:         log,
 		queue:       newReadQueue(budget),
 		measured:    lru.New[oci.Digest, int64](maxMeasured, timing.BanDuration),

@@ -25,7 +25,7 @@ func TestSearchHedging(t *testing.T) {
 	scenarios{
 		"one successor is added by default": func(s *scenario) {
 			s.begin().starts("a")
-			s.hedge().starts("b").with(Attempt{Without: []string{"a"}})
+			s.hedge().starts("b").with(Attempt{Excluded: []string{"a"}})
 			s.checkNextHedge(0)
 		},
 		"repeated hedging adds two successors and then falls back": func(s *scenario) {
@@ -74,8 +74,8 @@ func TestSearchHandlesStalledSources(t *testing.T) {
 			s.order = "a b self"
 			s.begin().starts("a")
 			s.delay(stalled("b")).starts("self").with(Attempt{
-				Without: []string{"a", "b"},
-				Stalled: []string{"a", "b"},
+				Excluded: []string{"a", "b"},
+				Stalled:  []string{"a", "b"},
 			})
 		},
 		"the search fails without a replacement": func(s *scenario) {
@@ -103,16 +103,16 @@ func TestSearchStartsTrialDownloadWhenSourceIsSlow(t *testing.T) {
 	scenarios{
 		"only the successor of a slow root is added": func(s *scenario) {
 			s.begin().starts("a")
-			s.delay(slow("a")).starts("b").with(Attempt{Without: []string{"a"}})
+			s.delay(slow("a")).starts("b").with(Attempt{Excluded: []string{"a"}})
 			s.delay(slow("a")).waits()
 		},
 		"a local trial is told which nodes are slow": func(s *scenario) {
 			s.order = "a self"
 			s.begin().starts("a")
 			s.delay(slow("a")).starts("self").with(Attempt{
-				Without: []string{"a"},
-				Trial:   new(slow("a")),
-				Slow:    []string{"a"},
+				Excluded: []string{"a"},
+				Trial:    new(slow("a")),
+				Slow:     []string{"a"},
 			})
 		},
 		"the successor must have egress": func(s *scenario) {

@@ -135,7 +135,7 @@ func (d *driver) callRemote(ctx context.Context, c call) error {
 
 	for interruptions := 1; ; interruptions++ {
 		before := d.req.currentProgress()
-		err := d.req.Remote(ctx, peer, c.attempt.Without)
+		err := d.req.Remote(ctx, peer, c.attempt.Excluded)
 		if !errors.Is(err, ErrInterrupted) || !d.Prober.Reachable(ctx, peer) {
 			return err
 		}

@@ -27,7 +27,7 @@ type machine struct {
 // A call instructs the driver to run Request.Local or Request.Remote.
 type call struct {
 	node       string
-	attempt    Attempt // remote calls use only the Without field
+	attempt    Attempt // remote calls use only the Excluded field
 	isFallback bool    // this node contacts the upstream although it is not the owner
 }
 
@@ -40,7 +40,7 @@ type reason struct {
 func newMachine(req Request, farm Farm, self string, allowFallback bool) *machine {
 	m := &machine{req: req, farm: farm, allowFallback: allowFallback, err: errNoFallback}
 	m.self = m.sources.get(self)
-	for _, id := range req.Without {
+	for _, id := range req.Excluded {
 		m.sources.get(id).state = excluded
 	}
 	return m
@@ -78,8 +78,8 @@ func (m *machine) start(id string, why reason) {
 
 	c := call{node: id, attempt: m.newAttempt(why.trial)}
 	if s != m.self {
-		others := slices.DeleteFunc(c.attempt.Without, func(other string) bool { return other == id })
-		c.attempt = Attempt{Without: others}
+		others := slices.DeleteFunc(c.attempt.Excluded, func(other string) bool { return other == id })
+		c.attempt = Attempt{Excluded: others}
 	} else if m.isFallback(why) {
 		c.isFallback = true
 		c.attempt.Cause = m.err
@@ -111,6 +111,6 @@ func (m *machine) newAttempt(trial *Delay) Attempt {
 	}
 
 	slices.Sort(without)
-	a.Without = slices.Compact(without)
+	a.Excluded = slices.Compact(without)
 	return a
 }

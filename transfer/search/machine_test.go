@@ -33,14 +33,14 @@ func TestSearchStartsRequestsToSources(t *testing.T) {
 		},
 		"a peer is told which nodes were skipped": func(s *scenario) {
 			s.gone = []string{"e"}
-			s.req.Without = []string{"d", "e"}
+			s.req.Excluded = []string{"d", "e"}
 			s.begin().starts("a")
-			s.result("a", ErrDeclined).starts("b").with(Attempt{Without: []string{"a", "d", "e"}})
+			s.result("a", ErrDeclined).starts("b").with(Attempt{Excluded: []string{"a", "d", "e"}})
 		},
 		"a peer is not told to skip itself": func(s *scenario) {
 			s.impaired = []string{"c", "d"}
 			s.begin().starts("a")
-			s.redirect("a", "c").starts("c").with(Attempt{Without: []string{"d"}})
+			s.redirect("a", "c").starts("c").with(Attempt{Excluded: []string{"d"}})
 		},
 		"a local owner is not a fallback": func(s *scenario) {
 			s.order = "self a"

@@ -10,7 +10,7 @@ import (
 func TestSearchSourceOrder(t *testing.T) {
 	scenarios{
 		"excluded nodes are skipped": func(s *scenario) {
-			s.req.Without = []string{"a"}
+			s.req.Excluded = []string{"a"}
 			s.begin().starts("b")
 		},
 		"nodes that are gone are skipped": func(s *scenario) {
@@ -32,7 +32,7 @@ func TestSearchSourceOrder(t *testing.T) {
 		"an impaired local node is skipped": func(s *scenario) {
 			s.order = "self a"
 			s.impaired = []string{"self"}
-			s.begin().starts("a").with(Attempt{Without: []string{"self"}})
+			s.begin().starts("a").with(Attempt{Excluded: []string{"self"}})
 		},
 		"a request can mark the local node as impaired": func(s *scenario) {
 			s.order = "self a"
@@ -61,7 +61,8 @@ func TestSearchFallsBackToUpstreamWhenPeersFail(t *testing.T) {
 		"two node errors cause a fallback": func(s *scenario) {
 			s.begin().starts("a")
 			s.result("a", oci.ErrUnreachable).starts("b")
-			s.result("b", oci.ErrDenied).starts("self").with(Attempt{Without: []string{"a", "b"}, Cause: oci.ErrDenied})
+			s.result("b", oci.ErrDenied).starts("self").
+				with(Attempt{Excluded: []string{"a", "b"}, Cause: oci.ErrDenied})
 		},
 		"a failed fallback is not repeated": func(s *scenario) {
 			s.begin().starts("a")
@@ -92,7 +93,7 @@ func TestSearchFallsBackToUpstreamWhenPeersFail(t *testing.T) {
 			s.req.Hosted = true
 			s.begin().starts("a")
 			s.result("a", oci.ErrUnreachable).starts("b")
-			s.result("b", oci.ErrUnreachable).starts("self").with(Attempt{Without: []string{"a", "b"}})
+			s.result("b", oci.ErrUnreachable).starts("self").with(Attempt{Excluded: []string{"a", "b"}})
 		},
 		"progress resets the budget": func(s *scenario) {
 			s.begin().starts("a")

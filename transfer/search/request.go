@@ -20,7 +20,7 @@ type Request struct {
 	// Local fetches the content on this node, usually from the upstream.
 	Local func(ctx context.Context, a Attempt) error
 
-	Without  []string     // nodes to exclude, for example because they sent corrupt data
+	Excluded []string     // nodes to exclude, for example because they sent corrupt data
 	Hosted   bool         // the content has no upstream, so Local may run even if fallback is disabled
 	Impaired bool         // treat this node as unable to store blobs, regardless of its gossip state
 	Progress func() int   // returns a counter that increases as data arrives
@@ -46,10 +46,10 @@ func (r *Request) currentProgress() int {
 
 // An Attempt tells Request.Local why the search selected this node.
 type Attempt struct {
-	Without []string // the nodes that the search has skipped
-	Stalled []string // skipped nodes that respond but make no progress; Local should ignore their claims
-	Final   bool     // a previous redirect was unusable, so Local must not return a MovedError
-	Cause   error    // for a fallback, the reason why the other sources failed
+	Excluded []string // the nodes that the search has skipped
+	Stalled  []string // skipped nodes that respond but make no progress; Local should ignore their claims
+	Final    bool     // a previous redirect was unusable, so Local must not return a MovedError
+	Cause    error    // for a fallback, the reason why the other sources failed
 
 	// Trial is non-nil if the call is a speculative upstream download that runs in parallel with slow sources. In that
 	// case, an error from Local stops only the trial, not the search.

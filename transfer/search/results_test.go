@@ -117,7 +117,7 @@ func TestSearchRetriesOnNextNodeInRing(t *testing.T) {
 		},
 		"excluded nodes do not count as earlier sources": func(s *scenario) {
 			s.req.SecondTry = always
-			s.req.Without = []string{"a"}
+			s.req.Excluded = []string{"a"}
 			s.begin().starts("b")
 			s.result("b", oci.ErrServerStatus).starts("c")
 		},
@@ -170,7 +170,7 @@ func TestSearchRedirects(t *testing.T) {
 			s.redirect("b", "a").starts("c")
 		},
 		"an excluded target is never revived": func(s *scenario) {
-			s.req.Without = []string{"c"}
+			s.req.Excluded = []string{"c"}
 			s.begin().starts("a")
 			s.redirect("a", "c").starts("b")
 		},
@@ -191,9 +191,9 @@ func TestSearchRedirects(t *testing.T) {
 		},
 		"the local node gets one final attempt": func(s *scenario) {
 			s.order = "self a b"
-			s.req.Without = []string{"b"}
+			s.req.Excluded = []string{"b"}
 			s.begin().starts("self")
-			s.redirect("self", "b").starts("self").with(Attempt{Without: []string{"b"}, Final: true})
+			s.redirect("self", "b").starts("self").with(Attempt{Excluded: []string{"b"}, Final: true})
 			s.redirect("self", "b").starts("a")
 		},
 		"a loop causes a fallback, which may still redirect": func(s *scenario) {

@@ -18,7 +18,7 @@ const (
 	idle     state = iota // not called yet, or may be called again
 	running               // a call is in progress
 	failed                // called again only if a redirect points to it
-	excluded              // listed in Request.Without, and never called
+	excluded              // listed in Request.Excluded, and never called
 )
 
 func isRunning(s *source) bool  { return s.state == running }

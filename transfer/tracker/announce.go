@@ -82,7 +82,7 @@ type placement struct {
 }
 
 func (t *Tracker) placement() placement {
-	p := placement{view: t.parts.Members.View()}
+	p := placement{view: t.deps.Members.View()}
 	if slices.ContainsFunc(p.view.Owners(), t.isGonePeer) {
 		p.gone = t.gone()
 	}
@@ -116,7 +116,7 @@ func (a *announcer) run(ctx context.Context) {
 	for {
 		a.round(ctx)
 
-		delay := announceInterval * time.Duration(1+a.t.parts.Members.View().Len()/membersPerInterval)
+		delay := announceInterval * time.Duration(1+a.t.deps.Members.View().Len()/membersPerInterval)
 		select {
 		case <-ctx.Done():
 			return
@@ -145,7 +145,7 @@ type message struct {
 // claims and members.
 func (a *announcer) round(ctx context.Context) {
 	p := a.t.placement()
-	a.t.holders.prune(p, a.t.parts.Members.Lookup)
+	a.t.holders.prune(p, a.t.deps.Members.Lookup)
 	a.t.claims.expire()
 
 	owners := p.view.Owners(p.gone...)
@@ -187,14 +187,14 @@ func (a *announcer) round(ctx context.Context) {
 func (a *announcer) recipients(view *ring.View, owners []string) []member.Member {
 	if view.Len() <= smallFarm {
 		// While a node is joining a large farm, its ring may still be small, so also check the member count.
-		if others := a.t.parts.Members.Others(); len(others) <= smallFarm {
+		if others := a.t.deps.Members.Others(); len(others) <= smallFarm {
 			return others
 		}
 	}
 
 	members := make([]member.Member, 0, len(owners))
 	for _, id := range owners {
-		if m, ok := a.t.parts.Members.Lookup(id); ok && id != a.t.cfg.Self.ID {
+		if m, ok := a.t.deps.Members.Lookup(id); ok && id != a.t.cfg.Self.ID {
 			members = append(members, m)
 		}
 	}
@@ -332,7 +332,7 @@ func (a *announcer) takeInventory(p placement) map[string]*inventoryDigests {
 		}
 	}
 
-	a.t.parts.Store.Each(func(d oci.Digest, _ int64) bool {
+	a.t.deps.Store.Each(func(d oci.Digest, _ int64) bool {
 		i := of(d)
 		i.whole = append(i.whole, d)
 		return true

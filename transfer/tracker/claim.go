@@ -17,7 +17,7 @@ import (
 type ClaimRequest struct {
 	Digest    oci.Digest
 	HasPieces bool     // this node already has pieces of the blob
-	Without   []string // holders that the search for the blob has skipped
+	Excluded  []string // holders that the search for the blob has skipped
 	Avoid     []string // nodes to ignore because they stalled or sent corrupt data
 	QueryAll  bool     // for hosted blobs: always query the servers and other members; see nodesToQuery
 	Final     bool     // last resort: download regardless of other claims
@@ -51,7 +51,7 @@ func (t *Tracker) Claim(ctx context.Context, q ClaimRequest) (*Claim, error) {
 		return c, nil
 	}
 
-	skipped := slices.Concat(q.Without, q.Avoid)
+	skipped := slices.Concat(q.Excluded, q.Avoid)
 	if holder := t.Holder(q.Digest, t.cfg.Self.Zone, skipped); holder != "" {
 		return nil, &search.MovedError{Node: holder}
 	}
@@ -67,7 +67,7 @@ func (t *Tracker) Claim(ctx context.Context, q ClaimRequest) (*Claim, error) {
 	}
 
 	// A peer may have sent a competing claim in the meantime and now expects this node to yield. Honour that claim even
-	// if the peer is in q.Without.
+	// if the peer is in q.Excluded.
 	if winner := t.claims.start(q.Digest, began, q.Avoid, false); winner != "" {
 		c.Release(false)
 		return nil, &search.MovedError{Node: winner}
@@ -124,7 +124,7 @@ func (t *Tracker) referredNodes(found []Holding, queried []member.Member) []memb
 		}
 
 		for _, id := range listed {
-			m, ok := t.parts.Members.Lookup(id)
+			m, ok := t.deps.Members.Lookup(id)
 			if ok && !seen[id] {
 				seen[id] = true
 				more = append(more, m)

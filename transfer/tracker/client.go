@@ -73,7 +73,7 @@ func (t *Tracker) serverFor(view *ring.View, key string, q Query, without []stri
 
 // IsOwnedByServer reports whether a server is expected to download the blob d. Like IsServer, it is only a hint.
 func (t *Tracker) IsOwnedByServer(d oci.Digest) bool {
-	return t.IsServer(t.parts.Members.View().OwnerWithout(d, t.Lost()...))
+	return t.IsServer(t.deps.Members.View().OwnerWithout(d, t.Lost()...))
 }
 
 // queryServer sends q to one server. Its errors follow the conventions of search.Request.Remote.
@@ -94,8 +94,8 @@ func (t *Tracker) queryServer(ctx context.Context, m member.Member, q Query) (_ 
 		return Response{}, fmt.Errorf("%w: server %s: %w", search.ErrInterrupted, m.Label(), err)
 	}
 
-	t.parts.Peers.MarkAlive(m.ID)
-	_ = t.parts.Peers.Download.Spend(int64(len(reply.GetBody()))) // charge the rate limit, but don't block the client
+	t.deps.Peers.MarkAlive(m.ID)
+	_ = t.deps.Peers.Download.Spend(int64(len(reply.GetBody()))) // charge the rate limit, but don't block the client
 	return t.checkedResponse(m, q, reply)
 }
 
@@ -198,7 +198,7 @@ func (t *Tracker) IsHeld(ctx context.Context, d oci.Digest) bool {
 // queryOwnerForHolders asks the owner of d which nodes have the blob, and reports whether the owner's records are
 // complete. The result is empty if this node is the owner or the owner does not respond.
 func (t *Tracker) queryOwnerForHolders(ctx context.Context, d oci.Digest) (ids []string, complete bool) {
-	owner, ok := t.parts.Members.Lookup(t.parts.Members.View().Owner(d))
+	owner, ok := t.deps.Members.Lookup(t.deps.Members.View().Owner(d))
 	if !ok || owner.ID == t.cfg.Self.ID || t.isGone(owner.ID) {
 		return nil, false
 	}
@@ -218,7 +218,7 @@ func (t *Tracker) queryOwnerForHolders(ctx context.Context, d oci.Digest) (ids [
 // fetchFromHolder requests a manifest from one node and verifies it. If the node does not have the manifest, it is
 // removed from the list of holders.
 func (t *Tracker) fetchFromHolder(ctx context.Context, id string, d oci.Digest) ([]byte, bool) {
-	m, ok := t.parts.Members.Lookup(id)
+	m, ok := t.deps.Members.Lookup(id)
 	if !ok {
 		return nil, false
 	}
@@ -236,6 +236,6 @@ func (t *Tracker) fetchFromHolder(ctx context.Context, id string, d oci.Digest) 
 		return nil, false
 	}
 
-	_ = t.parts.Peers.Download.Spend(int64(len(reply.GetBody())))
+	_ = t.deps.Peers.Download.Spend(int64(len(reply.GetBody())))
 	return reply.GetBody(), true
 }

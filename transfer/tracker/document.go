@@ -37,7 +37,7 @@ func (s *service) Document(ctx context.Context, q *trackerpb.DocumentRequest) (*
 		return &trackerpb.DocumentReply{Error: peers.EncodeError(err), Declined: errors.Is(err, ErrNotMirrored)}, nil
 	}
 
-	_ = s.t.parts.Peers.Upload.Spend(int64(len(a.Body)))
+	_ = s.t.deps.Peers.Upload.Spend(int64(len(a.Body)))
 	return encodeResponse(a), nil
 }
 
@@ -48,12 +48,12 @@ func (s *service) Manifest(_ context.Context, q *trackerpb.ManifestRequest) (*tr
 		return nil, status.Error(codes.InvalidArgument, "malformed digest")
 	}
 
-	_, raw, err := s.t.parts.Store.Manifest(d)
+	_, raw, err := s.t.deps.Store.Manifest(d)
 	if err != nil {
 		return nil, status.Error(codes.NotFound, "no such manifest")
 	}
 
-	_ = s.t.parts.Peers.Upload.Spend(int64(len(raw)))
+	_ = s.t.deps.Peers.Upload.Spend(int64(len(raw)))
 	return &trackerpb.ManifestReply{Body: raw}, nil
 }
 

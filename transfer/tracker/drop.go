@@ -33,7 +33,7 @@ func (t *Tracker) mayDropAt(ctx context.Context, owner string, digests []oci.Dig
 		return t.release(t.cfg.Self.ID, digests)
 	}
 
-	m, ok := t.parts.Members.Lookup(owner)
+	m, ok := t.deps.Members.Lookup(owner)
 	if !ok || t.isGone(owner) {
 		return digests
 	}
@@ -68,6 +68,6 @@ func (t *Tracker) release(holder string, digests []oci.Digest) []oci.Digest {
 }
 
 func (t *Tracker) isStored(d oci.Digest) bool {
-	_, err := t.parts.Store.Stat(d)
+	_, err := t.deps.Store.Stat(d)
 	return err == nil
 }

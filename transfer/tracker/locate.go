@@ -96,12 +96,12 @@ func (t *Tracker) FindHolder(ctx context.Context, d oci.Digest, without []string
 // IsCold reports whether the blob is new to the farm, meaning that no other node has or is fetching any part of it. It
 // asks the blob's owner, and returns false if the owner is unreachable or still waiting for announcements.
 func (t *Tracker) IsCold(ctx context.Context, d oci.Digest) bool {
-	id := t.parts.Members.View().Owner(d)
+	id := t.deps.Members.View().Owner(d)
 	if id == "" || id == t.cfg.Self.ID {
 		return t.isSettled() && len(t.nodesToQuery(d, false)) == 0
 	}
 
-	owner, ok := t.parts.Members.Lookup(id)
+	owner, ok := t.deps.Members.Lookup(id)
 	if !ok || slices.Contains(t.Lost(), id) {
 		return false
 	}
@@ -131,9 +131,9 @@ const maxQueried = 32
 // the same members. The blob's current owner, previous owner and successor are then added, because the omitted members
 // may have announced the blob to them.
 func (t *Tracker) nodesToQuery(d oci.Digest, allMembers bool) []member.Member {
-	others := t.parts.Members.Others()
-	view := t.parts.Members.View()
-	otherRings := t.parts.Rings.OtherRings()
+	others := t.deps.Members.Others()
+	view := t.deps.Members.View()
+	otherRings := t.deps.Rings.OtherRings()
 	owner := view.Owner(d)
 	owns := owner == "" || owner == t.cfg.Self.ID
 	unknown := t.holders.unannounced(others, view, len(otherRings) > 0)
@@ -178,6 +178,6 @@ func memberIDs(members []member.Member) []string {
 
 // isSettled reports whether this node has complete holder records for the blobs that it owns.
 func (t *Tracker) isSettled() bool {
-	ringsDiffer := len(t.parts.Rings.OtherRings()) > 0
-	return len(t.holders.unannounced(t.parts.Members.Others(), t.parts.Members.View(), ringsDiffer)) == 0
+	ringsDiffer := len(t.deps.Rings.OtherRings()) > 0
+	return len(t.holders.unannounced(t.deps.Members.Others(), t.deps.Members.View(), ringsDiffer)) == 0
 }

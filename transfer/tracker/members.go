@@ -19,7 +19,7 @@ import (
 
 // Lost returns the nodes that a new search skips because they are unresponsive, down or impaired. It includes dead
 // members, which stay on the ring for the gossip hold-down time.
-func (t *Tracker) Lost() []string { return slices.Concat(t.parts.Peers.Lost(), t.gone(), t.impaired()) }
+func (t *Tracker) Lost() []string { return slices.Concat(t.deps.Peers.Lost(), t.gone(), t.impaired()) }
 
 // unavailableNodes caches the members that a search avoids, for one ring and membership version.
 type unavailableNodes struct {
@@ -31,7 +31,7 @@ type unavailableNodes struct {
 // unavailable returns the members that are gone or impaired. The result is needed for every registration, so it is
 // cached until the ring or membership changes.
 func (t *Tracker) unavailable() *unavailableNodes {
-	members := t.parts.Members
+	members := t.deps.Members
 	version := members.Version()
 	view := members.View()
 	if a := t.unavailableCache.Load(); a != nil && a.version == version && a.view == view {
@@ -63,18 +63,18 @@ func (t *Tracker) gone() []string { return slices.Clip(t.unavailable().gone) }
 func (t *Tracker) isGonePeer(id string) bool { return id != t.cfg.Self.ID && t.isGone(id) }
 
 func (t *Tracker) isGone(id string) bool {
-	m, ok := t.parts.Members.Lookup(id)
+	m, ok := t.deps.Members.Lookup(id)
 	return !ok || !m.Alive()
 }
 
 // isIsolated reports whether the ring has other members and none of them is reachable.
 func (t *Tracker) isIsolated() bool {
 	hasOthers := false
-	for id := range t.parts.Members.View().IDs() {
+	for id := range t.deps.Members.View().IDs() {
 		if id == t.cfg.Self.ID {
 			continue
 		}
-		if t.parts.Peers.StatusOf(id) == peers.Responsive && !t.isGone(id) {
+		if t.deps.Peers.StatusOf(id) == peers.Responsive && !t.isGone(id) {
 			return false
 		}
 		hasOthers = true
@@ -114,7 +114,7 @@ func (t *Tracker) call(
 	ctx, cancel := context.WithTimeout(ctx, timing.MaxHedgeDelay)
 	defer cancel()
 
-	err = t.parts.Peers.Watch(ctx, m, func(ctx context.Context) error {
+	err = t.deps.Peers.Watch(ctx, m, func(ctx context.Context) error {
 		err := call(ctx, client)
 		if status.Code(err) == codes.Unavailable {
 			err = call(ctx, client)
@@ -123,7 +123,7 @@ func (t *Tracker) call(
 	})
 
 	if err == nil {
-		t.parts.Peers.MarkAlive(m.ID)
+		t.deps.Peers.MarkAlive(m.ID)
 	}
 	return err
 }
@@ -152,7 +152,7 @@ func queryAll[T any](nodes []member.Member, query func(member.Member) (T, error)
 
 // client returns a client that verifies m's ID. It does not contact the node.
 func (t *Tracker) client(m member.Member) (trackerpb.TrackerClient, error) {
-	c, err := t.parts.Peers.Conn(m.PeerAddr)
+	c, err := t.deps.Peers.Conn(m.PeerAddr)
 	if err != nil {
 		return nil, err
 	}

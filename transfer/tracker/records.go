@@ -54,7 +54,7 @@ func (s *service) Records(q *trackerpb.RecordsRequest, stream trackerpb.Tracker_
 	}
 
 	send := func(page *trackerpb.RecordsReply) error {
-		_ = s.t.parts.Peers.Upload.Spend(int64(proto.Size(page)))
+		_ = s.t.deps.Peers.Upload.Spend(int64(proto.Size(page)))
 		return stream.Send(page)
 	}
 
@@ -119,8 +119,8 @@ func (c *Copier) Run(ctx context.Context) error {
 // liveServers returns the other servers that are alive and not known to be unresponsive.
 func (t *Tracker) liveServers() []member.Member {
 	var servers []member.Member
-	for _, m := range t.parts.Members.Others() {
-		if t.IsServer(m.ID) && t.parts.Peers.StatusOf(m.ID) != peers.Unresponsive {
+	for _, m := range t.deps.Members.Others() {
+		if t.IsServer(m.ID) && t.deps.Peers.StatusOf(m.ID) != peers.Unresponsive {
 			servers = append(servers, m)
 		}
 	}
@@ -139,7 +139,7 @@ func (c *Copier) forgetRemoved() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	maps.DeleteFunc(c.cursors, func(id string, _ uint64) bool {
-		_, isMember := c.t.parts.Members.Lookup(id)
+		_, isMember := c.t.deps.Members.Lookup(id)
 		return !isMember
 	})
 }
@@ -148,7 +148,7 @@ func (c *Copier) forgetRemoved() {
 func (c *Copier) copyFrom(ctx context.Context, m member.Member) error {
 	ctx, cancel := context.WithTimeout(ctx, copyTimeout)
 	defer cancel()
-	err := c.t.parts.Peers.Watch(ctx, m, func(ctx context.Context) error { return c.receive(ctx, m) })
+	err := c.t.deps.Peers.Watch(ctx, m, func(ctx context.Context) error { return c.receive(ctx, m) })
 	if errors.Is(err, io.EOF) || status.Code(err) == codes.Unimplemented {
 		return nil
 	}
@@ -179,7 +179,7 @@ func (c *Copier) receive(ctx context.Context, m member.Member) error {
 		if err != nil {
 			return err
 		}
-		_ = c.t.parts.Peers.Download.Spend(int64(proto.Size(page)))
+		_ = c.t.deps.Peers.Download.Spend(int64(proto.Size(page)))
 
 		for _, r := range page.GetRecords() {
 			query, queryErr := parseQuery(r.GetQuery())

@@ -165,7 +165,7 @@ func TestRunSearchQueriesNodesInFailoverOrder(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				members, network := startNodes(t, row.nodes)
 				cfg := Config{Self: members[len(members)-1], UpstreamFallback: !row.noFallback}
-				tracker := must(New(cfg, Parts{Peers: network, Members: members}, slog.New(slog.DiscardHandler)))
+				tracker := must(New(cfg, Deps{Peers: network, Members: members}, slog.New(slog.DiscardHandler)))
 				if row.isOwner {
 					members = slices.Concat(fixedRing{cfg.Self}, members.Others())
 				}

@@ -30,11 +30,11 @@ func (s *service) Locate(ctx context.Context, q *trackerpb.LocateRequest) (*trac
 		return nil, status.Error(codes.InvalidArgument, "malformed digest")
 	}
 
-	owner := s.t.parts.Members.View().Owner(d)
+	owner := s.t.deps.Members.View().Owner(d)
 	r := &trackerpb.LocateReply{Owner: owner, Holders: s.t.Holders(d, []string{q.GetNode()}, maxHolders)}
 	r.Settled = owner == s.t.cfg.Self.ID && s.t.isSettled()
 
-	if s.t.parts.Store.IsFrozen() { // the disk is hung, so this node cannot serve the blob
+	if s.t.deps.Store.IsPersistentlyHung() { // the disk is hung, so this node cannot serve the blob
 		return r, nil
 	}
 
@@ -78,11 +78,11 @@ func (s *service) storedHolding(d oci.Digest) Holding {
 	if s.t.isStored(d) {
 		return Holding{Whole: true}
 	}
-	if !s.t.parts.Store.HasPartial(d) {
+	if !s.t.deps.Store.HasPartial(d) {
 		return Holding{}
 	}
 
-	p, err := s.t.parts.Store.FindPartial(d)
+	p, err := s.t.deps.Store.FindPartial(d)
 	if err != nil {
 		return Holding{}
 	}
@@ -101,12 +101,12 @@ func (s *service) Announce(ctx context.Context, q *trackerpb.AnnounceRequest) (*
 	if err := peerid.Check(ctx, q.GetNode()); err != nil {
 		return nil, err
 	}
-	if _, ok := s.t.parts.Members.Lookup(q.GetNode()); !ok {
+	if _, ok := s.t.deps.Members.Lookup(q.GetNode()); !ok {
 		return &trackerpb.AnnounceReply{}, nil
 	}
 
 	s.t.RecordContact(q.GetNode(), q.GetRingHash())
-	view := s.t.parts.Members.View()
+	view := s.t.deps.Members.View()
 	s.t.holders.applyAnnouncement(view, announcement{
 		node:       q.GetNode(),
 		generation: generation{q.GetBoot(), q.GetRingHash()},

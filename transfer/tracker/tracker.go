@@ -73,8 +73,8 @@ type Credentials interface {
 	PullToken(ctx context.Context, repo oci.Repository) (string, error)
 }
 
-// Parts are the dependencies of a Tracker.
-type Parts struct {
+// Deps holds the dependencies of a Tracker.
+type Deps struct {
 	Peers       *peers.Network
 	Store       *blobstore.Store
 	Members     Members
@@ -87,7 +87,7 @@ type Parts struct {
 // A Tracker locates the owners of content and the nodes that have a copy of each blob.
 type Tracker struct {
 	cfg              Config
-	parts            Parts
+	deps             Deps
 	log              *slog.Logger
 	holders          *holders
 	announcer        *announcer
@@ -105,14 +105,14 @@ type distrustKey struct {
 }
 
 // New returns a Tracker. Call Register and then Run to start it.
-func New(cfg Config, parts Parts, log *slog.Logger) (*Tracker, error) {
+func New(cfg Config, deps Deps, log *slog.Logger) (*Tracker, error) {
 	if err := cfg.Validate(); err != nil {
 		return nil, err
 	}
 
 	t := &Tracker{
 		cfg:        cfg,
-		parts:      parts,
+		deps:       deps,
 		log:        log,
 		claims:     newClaims(cfg.Self.ID),
 		distrusted: recent.NewSet[distrustKey](timing.BanDuration),
@@ -124,7 +124,7 @@ func New(cfg Config, parts Parts, log *slog.Logger) (*Tracker, error) {
 		Self:          cfg.Self.ID,
 		AllowFallback: cfg.UpstreamFallback,
 		Farm:          searchFarm{t},
-		Prober:        parts.Peers,
+		Prober:        deps.Peers,
 		Log:           log,
 	}
 
@@ -170,7 +170,7 @@ func (t *Tracker) Holder(d oci.Digest, zone string, without []string) string {
 	without = slices.Concat(without, t.Distrusted(d))
 	for _, anyZone := range []bool{false, true} {
 		found := t.holders.find(d, 1, func(id string) bool {
-			m, _ := t.parts.Members.Lookup(id)
+			m, _ := t.deps.Members.Lookup(id)
 			inZone := anyZone || m.Zone == zone
 			return inZone && !m.Impaired && !slices.Contains(without, id)
 		})
@@ -193,7 +193,7 @@ func (t *Tracker) AddHolder(d oci.Digest, id string) { t.holders.add(d, id) }
 
 // AddPartialHolder records that a member has part of a blob. It ignores non-members.
 func (t *Tracker) AddPartialHolder(d oci.Digest, id string) {
-	if _, ok := t.parts.Members.Lookup(id); ok {
+	if _, ok := t.deps.Members.Lookup(id); ok {
 		t.holders.addPartial(d, id)
 	}
 }
@@ -218,12 +218,12 @@ func (t *Tracker) Distrusted(d oci.Digest) []string {
 
 // IsServer reports whether a node is a server according to gossip. It is a routing hint and must not be used for
 // authorization.
-func (t *Tracker) IsServer(id string) bool { return t.parts.IsServer == nil || t.parts.IsServer(id) }
+func (t *Tracker) IsServer(id string) bool { return t.deps.IsServer == nil || t.deps.IsServer(id) }
 
 // RecordContact marks a peer as reachable and records its ring hash. Call it on receiving a message from the peer.
 func (t *Tracker) RecordContact(id string, ringHash uint64) {
-	t.parts.Peers.MarkAlive(id)
-	t.parts.Rings.ObserveRingHash(id, ringHash)
+	t.deps.Peers.MarkAlive(id)
+	t.deps.Rings.ObserveRingHash(id, ringHash)
 }
 
 // AllowsFallback reports whether this node may contact the upstream for blobs that it does not own.
@@ -235,15 +235,15 @@ func (t *Tracker) Fallbacks() int64 { return t.searcher.Fallbacks() }
 // pullToken returns the token to send with a query about repo, or "" if none is needed. An error means that only this
 // node can access the repository.
 func (t *Tracker) pullToken(ctx context.Context, repo oci.Repository) (string, error) {
-	if t.parts.Credentials == nil || repo == (oci.Repository{}) {
+	if t.deps.Credentials == nil || repo == (oci.Repository{}) {
 		return "", nil
 	}
-	return t.parts.Credentials.PullToken(ctx, repo)
+	return t.deps.Credentials.PullToken(ctx, repo)
 }
 
 // partialBlobs returns the blobs that are partially stored or being fetched.
 func (t *Tracker) partialBlobs() []oci.Digest {
-	stored := t.parts.Store.PartialDigests()
+	stored := t.deps.Store.PartialDigests()
 	if t.swarms == nil {
 		return stored
 	}

@@ -53,13 +53,13 @@ type cachedSwarm struct{ layers, hosts cached[imageapi.Swarm] }
 // scaled lengthens a cache lifetime in proportion to the farm's size, because refreshing the cache queries every
 // member.
 func (d *Dashboard) scaled(lifetime time.Duration) time.Duration {
-	return lifetime * time.Duration(1+len(d.parts.Farm.Members())/200)
+	return lifetime * time.Duration(1+len(d.deps.Farm.Members())/200)
 }
 
 // farmStatus returns the cached status of the farm, and the time until it expires.
 func (d *Dashboard) farmStatus(ctx context.Context) (*adminapi.FarmStatus, time.Duration, error) {
 	return d.status.get(func() (*adminapi.FarmStatus, time.Duration, error) {
-		s, err := adminserver.QueryFarm(ctx, d.parts.Farm, adminapi.DefaultQueryTimeout)
+		s, err := adminserver.QueryFarm(ctx, d.deps.Farm, adminapi.DefaultQueryTimeout)
 		if err == nil {
 			// Omit the pins. They are sent with the image list, which is filtered for each viewer.
 			s.SchemaVersion = adminapi.SchemaVersion
@@ -73,9 +73,9 @@ func (d *Dashboard) farmStatus(ctx context.Context) (*adminapi.FarmStatus, time.
 // Hosted images are omitted while the catalog is unavailable.
 func (d *Dashboard) images(ctx context.Context, who viewer) (imageapi.Listing, time.Duration, error) {
 	all, lifetime, err := d.all.get(func() (l imageapi.Listing, _ time.Duration, err error) {
-		if l.Result, err = d.parts.Images.List(ctx, imageapi.Request{}); err != nil {
+		if l.Result, err = d.deps.Images.List(ctx, imageapi.Request{}); err != nil {
 			l.WithoutHosted = true
-			l.Result, err = d.parts.Images.List(ctx, imageapi.Request{Kind: imageapi.Cached})
+			l.Result, err = d.deps.Images.List(ctx, imageapi.Request{Kind: imageapi.Cached})
 		}
 		return l, d.scaled(listLifetime), err
 	})
@@ -100,7 +100,7 @@ func (d *Dashboard) onlyPublic(ctx context.Context, l imageapi.Listing) imageapi
 	isHidden := func(image oci.Image) bool {
 		public, known := d.isPublic.Get(image)
 		if !known && ctx.Err() == nil {
-			public = d.parts.IsPublic(ctx, image)
+			public = d.deps.IsPublic(ctx, image)
 			if ctx.Err() == nil {
 				d.isPublic.Set(image, public)
 			}
@@ -136,7 +136,7 @@ func (d *Dashboard) swarm(ctx context.Context, who viewer, image oci.Image) (ima
 	layers, lifetime, err := c.layers.get(func() (imageapi.Swarm, time.Duration, error) {
 		ctx, cancel := context.WithTimeout(ctx, collectTimeout)
 		defer cancel()
-		s, err := d.parts.Images.Layers(ctx, image)
+		s, err := d.deps.Images.Layers(ctx, image)
 		return s, d.scaled(listLifetime), err // cache briefly, because a host may pull another platform later
 	})
 	if err != nil {
@@ -144,7 +144,7 @@ func (d *Dashboard) swarm(ctx context.Context, who viewer, image oci.Image) (ima
 	}
 
 	return c.hosts.get(func() (imageapi.Swarm, time.Duration, error) {
-		s := d.parts.Images.Watch(ctx, layers)
+		s := d.deps.Images.Watch(ctx, layers)
 		for _, h := range s.Hosts {
 			if slices.ContainsFunc(h.Layers, func(l imageapi.LayerProgress) bool { return l.Receiving }) {
 				return s, d.scaled(swarmLifetime), nil

@@ -40,8 +40,8 @@ type Images interface {
 	Watch(ctx context.Context, layers imageapi.Swarm) imageapi.Swarm
 }
 
-// Parts holds a Dashboard's data sources.
-type Parts struct {
+// Deps holds a Dashboard's data sources.
+type Deps struct {
 	Farm   adminserver.Farm
 	Images Images
 	// IsPublic reports whether an anonymous client of this host could pull the image. It may block.
@@ -50,7 +50,7 @@ type Parts struct {
 
 // A Dashboard serves the pages and events of one node.
 type Dashboard struct {
-	parts   Parts
+	deps    Deps
 	streams chan struct{} // semaphore
 	closed  chan struct{}
 	closing sync.Once
@@ -62,9 +62,9 @@ type Dashboard struct {
 }
 
 // New returns a Dashboard.
-func New(parts Parts) *Dashboard {
+func New(deps Deps) *Dashboard {
 	return &Dashboard{
-		parts:    parts,
+		deps:     deps,
 		streams:  make(chan struct{}, maxStreams),
 		closed:   make(chan struct{}),
 		swarms:   lru.New[oci.Image, *cachedSwarm](maxStreams, time.Hour),

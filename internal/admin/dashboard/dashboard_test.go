@@ -66,7 +66,7 @@ func serve(f *farm, lifetime time.Duration) http.Handler {
 	cfg.Token = token
 	api := adminserver.New(cfg, nil, nil, slog.New(slog.DiscardHandler))
 
-	d := dashboard.New(dashboard.Parts{Farm: f, Images: f, IsPublic: func(_ context.Context, i oci.Image) bool {
+	d := dashboard.New(dashboard.Deps{Farm: f, Images: f, IsPublic: func(_ context.Context, i oci.Image) bool {
 		return i.Repository.Path == "team/open"
 	}})
 	d.Mount(api)

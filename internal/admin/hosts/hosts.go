@@ -79,8 +79,8 @@ type Settings interface {
 	IsLeader() bool
 }
 
-// Parts holds a Keeper's dependencies.
-type Parts struct {
+// Deps holds a Keeper's dependencies.
+type Deps struct {
 	Self     member.Member
 	Gossip   Gossip
 	Settings Settings // used only on a server
@@ -93,14 +93,14 @@ type Parts struct {
 // A Keeper reads the host list. On the catalog leader, it also keeps the list up to date.
 type Keeper struct {
 	cfg     Config
-	parts   Parts
+	deps    Deps
 	log     *slog.Logger
 	changed chan struct{}
 }
 
 // New returns a Keeper for this node.
-func New(cfg Config, parts Parts, log *slog.Logger) *Keeper {
-	return &Keeper{cfg: cfg, parts: parts, log: log, changed: make(chan struct{}, 1)}
+func New(cfg Config, deps Deps, log *slog.Logger) *Keeper {
+	return &Keeper{cfg: cfg, deps: deps, log: log, changed: make(chan struct{}, 1)}
 }
 
 // MembersChanged signals Run to reconcile the host list with gossip immediately. It does not block.
@@ -111,12 +111,12 @@ func (k *Keeper) MembersChanged() {
 // Run keeps the host list up to date while this node is the catalog leader. It returns when ctx is done, or immediately
 // on an agent.
 func (k *Keeper) Run(ctx context.Context) error {
-	if !k.parts.Self.Server {
+	if !k.deps.Self.Server {
 		return nil
 	}
 
 	for {
-		interval := max(checkInterval, checkIntervalPerHost*time.Duration(len(k.parts.Gossip.Members())))
+		interval := max(checkInterval, checkIntervalPerHost*time.Duration(len(k.deps.Gossip.Members())))
 		select {
 		case <-ctx.Done():
 			return nil
@@ -124,7 +124,7 @@ func (k *Keeper) Run(ctx context.Context) error {
 		case <-k.changed:
 		}
 
-		if !k.parts.Settings.IsLeader() {
+		if !k.deps.Settings.IsLeader() {
 			continue
 		}
 		if err := k.update(ctx); err != nil {
@@ -141,11 +141,11 @@ func (k *Keeper) update(ctx context.Context) error {
 		return err
 	}
 
-	members := k.parts.Gossip.Members()
+	members := k.deps.Gossip.Members()
 	hosts := k.updated(stored, members, time.Now())
 	for _, m := range members {
 		if hosts[m.ID] == nil {
-			k.parts.Gossip.Remove(m.ID)
+			k.deps.Gossip.Remove(m.ID)
 		}
 	}
 
@@ -169,11 +169,11 @@ func (k *Keeper) store(ctx context.Context, h *hostspb.Host) error {
 	if err != nil {
 		return err
 	}
-	return k.parts.Settings.Write(ctx, settingPrefix+h.Id, value)
+	return k.deps.Settings.Write(ctx, settingPrefix+h.Id, value)
 }
 
 func (k *Keeper) forget(ctx context.Context, h *hostspb.Host) error {
-	if err := k.parts.Settings.Write(ctx, settingPrefix+h.Id, nil); err != nil {
+	if err := k.deps.Settings.Write(ctx, settingPrefix+h.Id, nil); err != nil {
 		return err
 	}
 	k.log.LogAttrs(ctx, slog.LevelInfo, "removed host from the host list",
@@ -183,7 +183,7 @@ func (k *Keeper) forget(ctx context.Context, h *hostspb.Host) error {
 
 // read returns the list of hosts from this server's replica of the catalog.
 func (k *Keeper) read() (list, error) {
-	settings, err := k.parts.Settings.Read(settingPrefix)
+	settings, err := k.deps.Settings.Read(settingPrefix)
 	if err != nil {
 		return nil, err
 	}
@@ -225,10 +225,10 @@ func (k *Keeper) Remove(ctx context.Context, id string) error {
 		return ErrUnknown
 	}
 
-	if err := k.parts.Settings.Write(ctx, settingPrefix+id, nil); err != nil {
+	if err := k.deps.Settings.Write(ctx, settingPrefix+id, nil); err != nil {
 		return err
 	}
-	k.parts.Gossip.Remove(id)
+	k.deps.Gossip.Remove(id)
 	return nil
 }
 
@@ -237,7 +237,7 @@ func (k *Keeper) Remove(ctx context.Context, id string) error {
 func (k *Keeper) awaitGone(ctx context.Context, id string) error {
 	deadline := time.Now().Add(failureDetectionTimeout)
 	for m := k.member(id); m.Alive(); m = k.member(id) {
-		if id == k.parts.Self.ID || k.parts.Reachable(ctx, m) || time.Now().After(deadline) {
+		if id == k.deps.Self.ID || k.deps.Reachable(ctx, m) || time.Now().After(deadline) {
 			return ErrAlive
 		}
 		if err := sleep.For(ctx, time.Second); err != nil {
@@ -249,7 +249,7 @@ func (k *Keeper) awaitGone(ctx context.Context, id string) error {
 
 // member returns the gossip member with the given ID, or the zero Member if there is none.
 func (k *Keeper) member(id string) member.Member {
-	for _, m := range k.parts.Gossip.Members() {
+	for _, m := range k.deps.Gossip.Members() {
 		if m.ID == id {
 			return m
 		}

@@ -47,7 +47,7 @@ func newFarm(t *testing.T, forgetAfter time.Duration) *farm {
 
 	keeper := func(self member.Member, settings hosts.Settings) *hosts.Keeper {
 		f.members[self.ID] = self
-		return hosts.New(hosts.Config{ForgetAfter: forgetAfter}, hosts.Parts{
+		return hosts.New(hosts.Config{ForgetAfter: forgetAfter}, hosts.Deps{
 			Self:      self,
 			Gossip:    f,
 			Settings:  settings,

@@ -50,7 +50,7 @@ func (k *Keeper) updated(stored list, members []member.Member, now time.Time) li
 		since := time.Unix(h.MissingSince, 0)
 		expired := now.Sub(since) >= k.cfg.ForgetAfter
 		replaced := h.Name != "" && newest[h.Name].After(since.Add(-handOverTime))
-		if expired || replaced || k.parts.Gossip.IsBlocked(missingMember(h)) {
+		if expired || replaced || k.deps.Gossip.IsBlocked(missingMember(h)) {
 			delete(hosts, id)
 		}
 	}

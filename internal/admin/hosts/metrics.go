@@ -12,13 +12,13 @@ func (*Keeper) Describe(chan<- *prometheus.Desc) {}
 
 // Collect implements prometheus.Collector.
 func (k *Keeper) Collect(ch chan<- prometheus.Metric) {
-	if !k.parts.Self.Server {
+	if !k.deps.Self.Server {
 		return
 	}
 
 	stored, _ := k.read() // report zero hosts if the catalog is unavailable
 	missing := 0
-	for _, h := range k.updated(stored, k.parts.Gossip.Members(), time.Now()) {
+	for _, h := range k.updated(stored, k.deps.Gossip.Members(), time.Now()) {
 		if h.MissingSince != 0 {
 			missing++
 		}

@@ -40,7 +40,7 @@ func (s service) ListMissing(context.Context, *hostspb.ListMissingRequest) (*hos
 
 	reply := &hostspb.ListMissingReply{}
 	now := time.Now()
-	for id, h := range s.k.updated(stored, s.k.parts.Gossip.Members(), now) {
+	for id, h := range s.k.updated(stored, s.k.deps.Gossip.Members(), now) {
 		if h.MissingSince == 0 {
 			continue
 		}
@@ -69,7 +69,7 @@ func (k *Keeper) Missing(ctx context.Context) ([]member.Member, error) {
 // listMissing returns the missing hosts. A server reads its local host list. An agent queries several servers and uses
 // the first successful reply.
 func (k *Keeper) listMissing(ctx context.Context) (*hostspb.ListMissingReply, error) {
-	if k.parts.Self.Server {
+	if k.deps.Self.Server {
 		return service{k: k}.ListMissing(ctx, nil)
 	}
 
@@ -89,7 +89,7 @@ func (k *Keeper) listMissing(ctx context.Context) (*hostspb.ListMissingReply, er
 
 	for _, m := range servers {
 		calls.Go(func() {
-			conn, err := k.parts.Conn(m.PeerAddr)
+			conn, err := k.deps.Conn(m.PeerAddr)
 			if err != nil {
 				results <- result{err: err}
 				return
@@ -113,7 +113,7 @@ func (k *Keeper) listMissing(ctx context.Context) (*hostspb.ListMissingReply, er
 
 // liveServers returns the running catalog servers in random order.
 func (k *Keeper) liveServers() []member.Member {
-	servers := slices.DeleteFunc(slices.Clone(k.parts.Gossip.Members()), func(m member.Member) bool {
+	servers := slices.DeleteFunc(slices.Clone(k.deps.Gossip.Members()), func(m member.Member) bool {
 		return !m.Server || !m.Alive()
 	})
 	rand.Shuffle(len(servers), func(i, j int) { servers[i], servers[j] = servers[j], servers[i] })

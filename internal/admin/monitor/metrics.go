@@ -64,7 +64,7 @@ func (m *Monitor) Collect(ch chan<- prometheus.Metric) {
 
 	states := map[member.State]float64{}
 	kinds := map[string]float64{}
-	for _, one := range m.parts.Members() {
+	for _, one := range m.deps.Members() {
 		states[one.State]++
 	}
 	for _, state := range []member.State{member.Joining, member.Active, member.Draining, member.Gone, member.Left} {

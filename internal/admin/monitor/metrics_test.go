@@ -21,7 +21,7 @@ import (
 func scrape(t *testing.T, status adminapi.NodeStatus) string {
 	t.Helper()
 	registry := prometheus.NewRegistry()
-	registry.MustRegister(monitor.New(filepath.Join(t.TempDir(), "savings.json"), monitor.Parts{
+	registry.MustRegister(monitor.New(filepath.Join(t.TempDir(), "savings.json"), monitor.Deps{
 		Status:  func() adminapi.NodeStatus { return status },
 		Members: func() []member.Member { return nil },
 	}, slog.New(slog.DiscardHandler)))

@@ -33,8 +33,8 @@ const interval = time.Minute
 // While the clock skew is below smallSkew, it is measured only once per skewInterval.
 const smallSkew, skewInterval = 10 * time.Second, time.Hour
 
-// Parts holds the dependencies of a Monitor.
-type Parts struct {
+// Deps holds the dependencies of a Monitor.
+type Deps struct {
 	Status  func() adminapi.NodeStatus // current status, before the Monitor adds history
 	Members func() []member.Member
 	// ClockSkew returns how far this host's clock is ahead of the catalog's leader. It fails if there is no leader or
@@ -46,10 +46,10 @@ type Parts struct {
 
 // A Monitor keeps the history of one node. It is a prometheus.Collector.
 type Monitor struct {
-	file  string
-	parts Parts
-	log   *slog.Logger
-	skew  atomic.Int64 // the last result of ClockSkew
+	file string
+	deps Deps
+	log  *slog.Logger
+	skew atomic.Int64 // the last result of ClockSkew
 
 	// These fields are used only by Run.
 	saved           []byte    // last saved contents of the history file
@@ -64,8 +64,8 @@ type Monitor struct {
 
 // New returns a Monitor that loads and saves its history in file. If the file is missing or corrupt, the counters
 // restart from zero.
-func New(file string, parts Parts, log *slog.Logger) *Monitor {
-	m := &Monitor{file: file, parts: parts, log: log}
+func New(file string, deps Deps, log *slog.Logger) *Monitor {
+	m := &Monitor{file: file, deps: deps, log: log}
 
 	var err error
 	if m.saved, err = os.ReadFile(file); err == nil {
@@ -101,7 +101,7 @@ func (m *Monitor) Run(ctx context.Context) error {
 // the leader is unchanged, it contacts the leader only once per skewInterval.
 func (m *Monitor) measureSkew(ctx context.Context) {
 	var leader string
-	if c := m.parts.Status().Catalog; c != nil {
+	if c := m.deps.Status().Catalog; c != nil {
 		leader = c.Leader
 	}
 
@@ -112,7 +112,7 @@ func (m *Monitor) measureSkew(ctx context.Context) {
 		return
 	}
 
-	if skew, err := m.parts.ClockSkew(ctx); err == nil {
+	if skew, err := m.deps.ClockSkew(ctx); err == nil {
 		m.skew.Store(int64(skew))
 		m.measured = time.Now()
 		m.measuredAgainst = leader
@@ -128,7 +128,7 @@ func (m *Monitor) save() {
 	m.mu.Unlock()
 
 	if err == nil && !bytes.Equal(raw, m.saved) {
-		err = m.parts.DirGuard.WriteFile(m.file, raw, 0o644)
+		err = m.deps.DirGuard.WriteFile(m.file, raw, 0o644)
 	}
 	if err != nil {
 		m.log.Warn("cannot store bandwidth savings statistics", slog.Any("error", err))
@@ -141,7 +141,7 @@ func (m *Monitor) save() {
 // Status returns the node's status, including its savings and the start time of each warning. It also updates the
 // history.
 func (m *Monitor) Status() adminapi.NodeStatus {
-	s := m.parts.Status()
+	s := m.deps.Status()
 
 	m.mu.Lock()
 	defer m.mu.Unlock()

@@ -16,7 +16,7 @@ import (
 )
 
 func newMonitor(file string, s *adminapi.NodeStatus) *monitor.Monitor {
-	return monitor.New(file, monitor.Parts{
+	return monitor.New(file, monitor.Deps{
 		Status:    func() adminapi.NodeStatus { return *s },
 		ClockSkew: func(context.Context) (time.Duration, error) { return 0, nil },
 	}, slog.New(slog.DiscardHandler))
@@ -109,7 +109,7 @@ func TestMonitorChecksSkewedClockMoreOften(t *testing.T) {
 	for skew, want := range map[time.Duration]int{time.Second: 2, time.Minute: 90} {
 		synctest.Test(t, func(t *testing.T) {
 			calls := 0
-			runFor(t, monitor.New(filepath.Join(t.TempDir(), "f"), monitor.Parts{
+			runFor(t, monitor.New(filepath.Join(t.TempDir(), "f"), monitor.Deps{
 				Status:    func() adminapi.NodeStatus { return adminapi.NodeStatus{} },
 				ClockSkew: func(context.Context) (time.Duration, error) { calls++; return skew, nil },
 			}, slog.New(slog.DiscardHandler)), 90*time.Minute+time.Second)

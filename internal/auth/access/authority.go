@@ -24,9 +24,9 @@ import (
 const (
 	// Keys is the key prefix of all settings that hold users, access rules and login records.
 	Keys = "access/"
-	// RightsKey is the key of the catalog setting that holds the farm's access rules. Without that setting the farm has
-	// no access control.
-	RightsKey = Keys + "rights"
+	// PermissionsKey is the key of the catalog setting that holds the farm's access rules. Without that setting the
+	// farm has no access control.
+	PermissionsKey = Keys + "rights"
 	// UserKeys is the key prefix of the settings that hold password hashes. A user's key is UserKeys plus the user
 	// name.
 	UserKeys = Keys + "user/"
@@ -70,14 +70,14 @@ type Authority struct {
 	log                   *slog.Logger
 	limitLog              *rate.Limiter // throttles warnings about rate-limited members
 
-	isOpen   atomic.Bool            // set when the leader confirms that there are no access rules
-	rights   atomic.Pointer[rights] // most recently parsed access rules
-	secret   *auth.Secret
-	logins   *lru.Cache[auth.Key, successfulLogin]
-	verified *lru.Cache[memberCredential, successfulLogin] // verified logins, exempt from the member's rate limit
-	members  *lru.Cache[string, *memberLimit]              // by node ID
-	checks   chan struct{}                                 // semaphore: one slot for each password being hashed
-	sample   atomic.Pointer[[]byte]                        // substitute hash for unknown users; see hashFor
+	isOpen      atomic.Bool                 // set when the leader confirms that there are no access rules
+	permissions atomic.Pointer[permissions] // most recently parsed access rules
+	secret      *auth.Secret
+	logins      *lru.Cache[auth.Key, successfulLogin]
+	verified    *lru.Cache[memberCredential, successfulLogin] // verified logins, exempt from the member's rate limit
+	members     *lru.Cache[string, *memberLimit]              // by node ID
+	checks      chan struct{}                                 // semaphore: one slot for each password being hashed
+	sample      atomic.Pointer[[]byte]                        // substitute hash for unknown users; see hashFor
 
 	recorded *lru.Cache[string, struct{}] // login records written or attempted recently; see recordLogin
 
@@ -134,7 +134,7 @@ var unknownUserHash = []byte("$2a$10$Xq3vTn8sWb5yKd1mRf7uJeL/NiuSDWo6monfgkcub8.
 func (a *Authority) Run(ctx context.Context) error {
 	for {
 		// ErrDenied means that this node is an agent, which gets its Grants from servers instead.
-		if _, err := a.currentRights(ctx); err == nil || errors.Is(err, oci.ErrDenied) {
+		if _, err := a.currentPermissions(ctx); err == nil || errors.Is(err, oci.ErrDenied) {
 			return nil
 		}
 		if err := sleep.For(ctx, time.Second); err != nil {
@@ -149,7 +149,7 @@ func (a *Authority) Run(ctx context.Context) error {
 // Invalid credentials and rate limiting are reported in Grant.Wrong and Grant.RetryAfter rather than as errors. Grant
 // may block while it hashes a password or records a successful login in the catalog.
 func (a *Authority) Grant(ctx context.Context, node string, creds auth.Credential) (Grant, error) {
-	r, err := a.currentRights(ctx)
+	r, err := a.currentPermissions(ctx)
 	mayContinue := errors.Is(err, ErrUnconfirmed) && mayBeStale(ctx) // pulls continue without a quorum
 	if err != nil && !mayContinue {
 		return Grant{}, err
@@ -188,12 +188,12 @@ func (a *Authority) Grant(ctx context.Context, node string, creds auth.Credentia
 	return g, nil
 }
 
-// currentRights returns the farm's access rules, or nil if there are none. It reparses them only after a change.
-func (a *Authority) currentRights(ctx context.Context) (*rights, error) {
-	raw, err := a.settings.Setting(ctx, RightsKey, mayBeStale(ctx))
+// currentPermissions returns the farm's access rules, or nil if there are none. It reparses them only after a change.
+func (a *Authority) currentPermissions(ctx context.Context) (*permissions, error) {
+	raw, err := a.settings.Setting(ctx, PermissionsKey, mayBeStale(ctx))
 	if err == nil && len(raw) == 0 && !a.isOpen.Load() {
 		// The local replica may be behind after a restart, so the leader must confirm that there are no rules.
-		raw, err = a.settings.Setting(ctx, RightsKey, false)
+		raw, err = a.settings.Setting(ctx, PermissionsKey, false)
 	}
 	if err == nil {
 		a.isOpen.Store(len(raw) == 0)
@@ -202,16 +202,16 @@ func (a *Authority) currentRights(ctx context.Context) (*rights, error) {
 		return nil, err
 	}
 
-	if r := a.rights.Load(); r != nil && bytes.Equal(r.raw, raw) {
+	if r := a.permissions.Load(); r != nil && bytes.Equal(r.raw, raw) {
 		return r, nil
 	}
 
-	r, err := parseRights(a.prefix, raw)
+	r, err := parsePermissions(a.prefix, raw)
 	if err != nil {
 		return nil, fmt.Errorf("read the farm's access rules: %w", err)
 	}
 
-	a.rights.Store(r)
+	a.permissions.Store(r)
 	return r, nil
 }
 

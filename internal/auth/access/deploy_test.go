@@ -90,7 +90,7 @@ func TestDeployDeniedByDefault(t *testing.T) {
 	}{
 		{"", "", oci.ErrUnauthorized},
 		{"", basic("ci", "c"), oci.ErrUnauthorized},
-		{access.DefaultRights, basic("ci", "c"), oci.ErrDenied},
+		{access.DefaultPermissions, basic("ci", "c"), oci.ErrDenied},
 		{everything, basic("ci", "c"), oci.ErrDenied},
 		{deployRules, "", oci.ErrUnauthorized},
 		{deployRules, "Bearer x", oci.ErrUnauthorized},
@@ -133,9 +133,9 @@ func TestAccessConfigRejectsUnenforceableRules(t *testing.T) {
 		"{match: docker.io, who: ci, allow: deploy}":          "begin with the registry",
 		"{match: docker.io/*, who: anonymous, allow: deploy}": "cannot be granted to anonymous",
 	} {
-		err := access.CheckRights("farm.internal", []byte("rules: ["+rule+"]"))
+		err := access.CheckPermissions("farm.internal", []byte("rules: ["+rule+"]"))
 		if err == nil || !strings.Contains(err.Error(), want) {
-			t.Errorf("CheckRights(%s) = %v; want an error containing %q", rule, err, want)
+			t.Errorf("CheckPermissions(%s) = %v; want an error containing %q", rule, err, want)
 		}
 	}
 }

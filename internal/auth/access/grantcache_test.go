@@ -48,7 +48,7 @@ func htpasswd(t testing.TB, user, password string) string {
 func TestLoginChecksPassword(t *testing.T) {
 	php := strings.Replace(htpasswd(t, "carol", "c"), "$2a$", "$2y$", 1)
 	synctest.Test(t, func(t *testing.T) { // virtual time skips the delay after failed logins
-		p := newFarm(t, access.DefaultRights,
+		p := newFarm(t, access.DefaultPermissions,
 			"# users\n\n", htpasswd(t, "alice", "a:b"), htpasswd(t, "bob", "b"), php).voter()
 
 		for _, c := range []auth.Caller{caller("alice", "a:b"), caller("bob", "b"), caller("carol", "c")} {
@@ -97,7 +97,7 @@ func TestParseHtpasswdReportsInvalidLines(t *testing.T) {
 
 func TestUserChangesApplyImmediatelyOnCatalogVoter(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) { // virtual time skips the delay after failed logins
-		f := newFarm(t, access.DefaultRights, htpasswd(t, "alice", "old"))
+		f := newFarm(t, access.DefaultPermissions, htpasswd(t, "alice", "old"))
 		p := f.voter()
 		login := func(password string) error { return p.Login(t.Context(), caller("alice", password)) }
 		if err := login("old"); err != nil {
@@ -123,7 +123,7 @@ func TestUserChangesApplyImmediatelyOnCatalogVoter(t *testing.T) {
 // A server must enforce the access rules even if its catalog replica does not contain them yet, as can happen just
 // after startup.
 func TestRulesAreEnforcedDespiteStaleCatalogReplica(t *testing.T) {
-	f := newFarm(t, access.DefaultRights, htpasswd(t, "alice", "a"))
+	f := newFarm(t, access.DefaultPermissions, htpasswd(t, "alice", "a"))
 	f.lagging = true
 	p := f.voter()
 
@@ -134,7 +134,7 @@ func TestRulesAreEnforcedDespiteStaleCatalogReplica(t *testing.T) {
 		}
 	}
 
-	f.set(access.RightsKey, "")
+	f.set(access.PermissionsKey, "")
 	if err := p.Allow(t.Context(), request(auth.Caller{Local: true}, "app", auth.Write)); err != nil {
 		t.Errorf("Allow(anonymous write) after disabling access control = %v; want nil", err)
 	}
@@ -142,7 +142,7 @@ func TestRulesAreEnforcedDespiteStaleCatalogReplica(t *testing.T) {
 
 func TestLoginDelayIsPerUserAndAddress(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		p := newFarm(t, access.DefaultRights, htpasswd(t, "alice", "a"), htpasswd(t, "bob", "b")).voter()
+		p := newFarm(t, access.DefaultPermissions, htpasswd(t, "alice", "a"), htpasswd(t, "bob", "b")).voter()
 		took := func(c auth.Caller) time.Duration {
 			begin := time.Now()
 			_ = p.Login(t.Context(), c)
@@ -184,7 +184,7 @@ func TestLoginDelayIsPerUserAndAddress(t *testing.T) {
 // An attacker on another host must not be able to avoid the login delay by testing guesses against cached credentials.
 func TestLoginDelayNotBypassedByCache(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		p := newFarm(t, access.DefaultRights, htpasswd(t, "alice", "99")).voter()
+		p := newFarm(t, access.DefaultPermissions, htpasswd(t, "alice", "99")).voter()
 		if err := p.Login(t.Context(), auth.Caller{Authorization: basic("alice", "99"), Local: true}); err != nil {
 			t.Fatal(err)
 		}
@@ -202,7 +202,7 @@ func TestLoginDelayNotBypassedByCache(t *testing.T) {
 
 func TestLoginDelayAppliesToUnknownUsers(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		p := newFarm(t, access.DefaultRights, htpasswd(t, "alice", "a")).voter()
+		p := newFarm(t, access.DefaultPermissions, htpasswd(t, "alice", "a")).voter()
 
 		took := map[string][]time.Duration{}
 		for _, user := range []string{"alice", "nobody"} {
@@ -239,7 +239,7 @@ func TestLoginTimingDoesNotRevealWhetherUserExists(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	a := newFarm(t, access.DefaultRights, "alice:"+string(hash)+"\n").authority()
+	a := newFarm(t, access.DefaultPermissions, "alice:"+string(hash)+"\n").authority()
 
 	fastest := func(user string) time.Duration {
 		best := time.Hour
@@ -261,7 +261,7 @@ func TestLoginTimingDoesNotRevealWhetherUserExists(t *testing.T) {
 
 func TestLoginRateLimitIsPerMember(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		a := newFarm(t, access.DefaultRights, htpasswd(t, "alice", "a"), htpasswd(t, "bob", "b")).authority()
+		a := newFarm(t, access.DefaultPermissions, htpasswd(t, "alice", "a"), htpasswd(t, "bob", "b")).authority()
 		grant := func(node, user, password string) access.Grant {
 			g, err := a.Grant(t.Context(), node, basic(user, password))
 			if err != nil {
@@ -301,7 +301,7 @@ func TestLoginRateLimitIsPerMember(t *testing.T) {
 // A compromised member must not be able to avoid the rate limit by testing guesses against cached credentials.
 func TestLoginRateLimitNotBypassedByCache(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		a := newFarm(t, access.DefaultRights, htpasswd(t, "alice", "999")).authority()
+		a := newFarm(t, access.DefaultPermissions, htpasswd(t, "alice", "999")).authority()
 		if g, err := a.Grant(t.Context(), "honest", basic("alice", "999")); g.User != "alice" {
 			t.Fatalf("Grant() = %+v, %v; want user alice", g, err)
 		}
@@ -319,7 +319,7 @@ func TestLoginFloodDoesNotStarveOtherMembers(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	a := newFarm(t, access.DefaultRights, "alice:"+string(hash)+"\n").authority()
+	a := newFarm(t, access.DefaultPermissions, "alice:"+string(hash)+"\n").authority()
 
 	ctx, cancel := context.WithCancel(t.Context())
 	var guesses sync.WaitGroup
@@ -349,7 +349,7 @@ func TestLoginFloodDoesNotStarveOtherMembers(t *testing.T) {
 
 func TestLoginDelayAppliesToParallelGuesses(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		p := newFarm(t, access.DefaultRights, htpasswd(t, "alice", "a")).voter()
+		p := newFarm(t, access.DefaultPermissions, htpasswd(t, "alice", "a")).voter()
 		for i := range 6 {
 			_ = p.Login(t.Context(), caller("alice", fmt.Sprint("wrong", i)))
 		}
@@ -415,7 +415,7 @@ func (f *farm) remote() (*access.Policy, *remoteVoter) {
 
 func TestGrantCacheCoalescesRequests(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		p, voter := newFarm(t, access.DefaultRights, htpasswd(t, "alice", "a")).remote()
+		p, voter := newFarm(t, access.DefaultPermissions, htpasswd(t, "alice", "a")).remote()
 
 		var wg sync.WaitGroup
 		for range 200 {
@@ -436,7 +436,7 @@ func TestGrantCacheCoalescesRequests(t *testing.T) {
 // Concurrent logins with the same credentials share one check. If the first login is cancelled, another takes over.
 func TestLoginSucceedsIfConcurrentLoginIsCancelled(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		p := newFarm(t, access.DefaultRights, htpasswd(t, "alice", "a")).voter()
+		p := newFarm(t, access.DefaultPermissions, htpasswd(t, "alice", "a")).voter()
 		for i := range 4 {
 			_ = p.Login(t.Context(), caller("alice", fmt.Sprint("wrong", i)))
 		}
@@ -462,7 +462,7 @@ func TestLoginSucceedsIfConcurrentLoginIsCancelled(t *testing.T) {
 // allow reads for up to a day.
 func TestGrantCacheExpiry(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		f := newFarm(t, access.DefaultRights, htpasswd(t, "alice", "a"))
+		f := newFarm(t, access.DefaultPermissions, htpasswd(t, "alice", "a"))
 		p, voter := f.remote()
 		read := func() error { return p.Allow(t.Context(), request(caller("alice", "a"), "app", auth.Read)) }
 		write := func() error { return p.Allow(t.Context(), request(caller("alice", "a"), "app", auth.Write)) }
@@ -617,40 +617,40 @@ func TestAccessConfigSyntaxIsValidated(t *testing.T) {
 		"[":   "did not find expected node content",
 		"a b": "cannot construct !!str",
 	} {
-		err := access.CheckRights("farm.internal", []byte(text))
+		err := access.CheckPermissions("farm.internal", []byte(text))
 		if err == nil || !strings.Contains(err.Error(), want) {
-			t.Errorf("CheckRights(%s) = %v; want an error with %q", text, err, want)
+			t.Errorf("CheckPermissions(%s) = %v; want an error with %q", text, err, want)
 		}
 	}
 
 	for _, text := range []string{
-		access.DefaultRights, "", "{}", "rules:",
+		access.DefaultPermissions, "", "{}", "rules:",
 		`{"rules":[{"match":"farm.internal/a/*","who":"b","allow":["read"]}]}`,
 	} {
-		if err := access.CheckRights("farm.internal", []byte(text)); err != nil {
-			t.Errorf("CheckRights(%s) = %v; want nil", text, err)
+		if err := access.CheckPermissions("farm.internal", []byte(text)); err != nil {
+			t.Errorf("CheckPermissions(%s) = %v; want nil", text, err)
 		}
 	}
 }
 
 func FuzzRights(f *testing.F) {
-	f.Add(access.DefaultRights)
+	f.Add(access.DefaultPermissions)
 	f.Add("rules: [{match: farm.internal/a, who: [b, '*'], allow: [read, write, delete]}]\n" +
 		"token: {realm: 'https://a', service: s, issuer: i, keys: k}")
 
 	f.Fuzz(func(t *testing.T, text string) {
-		if access.CheckRights("farm.internal", []byte(text)) != nil {
+		if access.CheckPermissions("farm.internal", []byte(text)) != nil {
 			return
 		}
 		farm := newFarm(t, text)
 		if _, err := farm.authority().Grant(t.Context(), "n1", ""); err != nil {
-			t.Errorf("Grant() failed with rules that CheckRights accepted: %v", err)
+			t.Errorf("Grant() failed with rules that CheckPermissions accepted: %v", err)
 		}
 	})
 }
 
 func BenchmarkRememberedLogin(b *testing.B) {
-	f := newFarm(b, access.DefaultRights, htpasswd(b, "alice", "a"))
+	f := newFarm(b, access.DefaultPermissions, htpasswd(b, "alice", "a"))
 	remote, _ := f.remote()
 
 	for name, p := range map[string]*access.Policy{"voter": f.voter(), "other": remote} {

@@ -16,7 +16,7 @@ import (
 // The catalog records which users logged in through each node. It updates a record at most once a day.
 func TestLoginRecordsExpireAfter30Days(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		f := newFarm(t, access.DefaultRights, htpasswd(t, "alice", "a"), htpasswd(t, "bob", "b"))
+		f := newFarm(t, access.DefaultPermissions, htpasswd(t, "alice", "a"), htpasswd(t, "bob", "b"))
 		one, other := f.authority(), f.authority() // simulate two servers that share the catalog
 		login := func(a *access.Authority, node, user, password string) {
 			t.Helper()
@@ -65,7 +65,7 @@ func TestLoginRecordsExpireAfter30Days(t *testing.T) {
 
 func TestLoginSucceedsWhenRecordingFails(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		f := newFarm(t, access.DefaultRights, htpasswd(t, "alice", "a"))
+		f := newFarm(t, access.DefaultPermissions, htpasswd(t, "alice", "a"))
 		a := f.authority()
 
 		f.failWrites(errors.New("no quorum"))
@@ -88,7 +88,7 @@ func TestLoginSucceedsWhenRecordingFails(t *testing.T) {
 
 func TestLoginRecordsScannedOncePerDay(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		f := newFarm(t, access.DefaultRights, htpasswd(t, "alice", "a"))
+		f := newFarm(t, access.DefaultPermissions, htpasswd(t, "alice", "a"))
 		a := f.authority()
 		login := func() {
 			t.Helper()
@@ -119,7 +119,7 @@ func TestLoginRecordsScannedOncePerDay(t *testing.T) {
 // A compromised member must not be able to hide a login by cancelling its request.
 func TestLoginRecordedDespiteCancellation(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		a := newFarm(t, access.DefaultRights, htpasswd(t, "alice", "a")).authority()
+		a := newFarm(t, access.DefaultPermissions, htpasswd(t, "alice", "a")).authority()
 		cancelled, cancel := context.WithCancel(t.Context())
 		cancel()
 

@@ -45,7 +45,7 @@ type farm struct {
 func newFarm(t testing.TB, rules string, users ...string) *farm {
 	t.Helper()
 	f := &farm{started: time.Now(), settings: map[string]string{}}
-	f.set(access.RightsKey, rules)
+	f.set(access.PermissionsKey, rules)
 
 	for _, text := range users {
 		parsed, err := access.ParseHtpasswd([]byte(text))
@@ -194,7 +194,7 @@ func TestPolicyWithoutUsersDeniesRemoteWrites(t *testing.T) {
 
 // Under the default rules, any client can read and only users can write, regardless of the client's address.
 func TestPolicyWithUsersDeniesAnonymousWrites(t *testing.T) {
-	p := newFarm(t, access.DefaultRights, htpasswd(t, "alice", "a")).voter()
+	p := newFarm(t, access.DefaultPermissions, htpasswd(t, "alice", "a")).voter()
 	for _, local := range []bool{true, false} {
 		anonymous := auth.Caller{Local: local}
 		alice := auth.Caller{Local: local, Authorization: basic("alice", "a")}
@@ -222,7 +222,7 @@ func TestPolicyWithUsersDeniesAnonymousWrites(t *testing.T) {
 // Invalid credentials are rejected even for repositories that allow anonymous access.
 func TestPolicyRejectsInvalidCredentials(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) { // virtual time skips the delay after failed logins
-		p := newFarm(t, access.DefaultRights, htpasswd(t, "alice", "a")).voter()
+		p := newFarm(t, access.DefaultPermissions, htpasswd(t, "alice", "a")).voter()
 		for _, authorization := range []auth.Credential{basic("alice", "b"), "Bearer x"} {
 			// Set UsesFarmName for the bearer token. Otherwise, the policy may assume that the token is meant for an
 			// upstream registry.
@@ -242,7 +242,7 @@ func TestPolicyRejectsInvalidCredentials(t *testing.T) {
 
 func TestBasicAuthIsOfferedOnlyOnFarmHostName(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) { // virtual time skips the delay after failed logins
-		p := newFarm(t, access.DefaultRights, htpasswd(t, "alice", "a")).voter()
+		p := newFarm(t, access.DefaultPermissions, htpasswd(t, "alice", "a")).voter()
 		for _, authorization := range []auth.Credential{"", basic("alice", "b"), "Bearer x"} {
 			for usesFarmName, want := range map[bool]string{true: `Basic realm="farm.internal"`, false: ""} {
 				c := auth.Caller{Authorization: authorization, UsesFarmName: usesFarmName}
@@ -324,7 +324,7 @@ rules:
 // If Policy.Everywhere reports that an action is allowed on all repositories, Policy.Allow must allow it on each one.
 // The test tries all pairs of sample rules.
 func TestGlobalPermissionAppliesToEveryRepository(t *testing.T) {
-	f := newFarm(t, access.DefaultRights, htpasswd(t, "alice", "a"))
+	f := newFarm(t, access.DefaultPermissions, htpasswd(t, "alice", "a"))
 	p := f.voter()
 
 	patterns := []string{"*", "team/*", "team/app"}
@@ -342,7 +342,7 @@ func TestGlobalPermissionAppliesToEveryRepository(t *testing.T) {
 	checked := 0
 	for _, a := range rules {
 		for _, b := range rules {
-			f.set(access.RightsKey, rulesYAML(a, b))
+			f.set(access.PermissionsKey, rulesYAML(a, b))
 			for _, c := range []auth.Caller{{}, caller("alice", "a")} {
 				for _, action := range []auth.Action{auth.Read, auth.Write, auth.List} {
 					if !p.Everywhere(t.Context(), c, action) {

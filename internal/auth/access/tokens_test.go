@@ -388,11 +388,11 @@ func TestAccessConfigRejectsInvalidTokenKeys(t *testing.T) {
 		"too many keys":      `{"keys":[` + strings.Repeat(validJWK+",", 16) + validJWK + `]}`,
 		"invalid key in PEM": string(pem.EncodeToMemory(&pem.Block{Type: "PUBLIC KEY", Bytes: []byte("x")})),
 	} {
-		err := access.CheckRights("farm.internal", []byte(tokenDocument(text)))
+		err := access.CheckPermissions("farm.internal", []byte(tokenDocument(text)))
 		if err == nil {
-			t.Errorf("%s: CheckRights() = nil; want an error", name)
+			t.Errorf("%s: CheckPermissions() = nil; want an error", name)
 		} else if !strings.Contains(err.Error(), "token: keys: ") {
-			t.Errorf("%s: CheckRights() = %v; want an error about the token keys", name, err)
+			t.Errorf("%s: CheckPermissions() = %v; want an error about the token keys", name, err)
 		}
 	}
 }
@@ -411,7 +411,7 @@ func TestTokenKeyRotationAppliesImmediately(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	f.set(access.RightsKey, denyAll+tokenDocument(rotated.keys()))
+	f.set(access.PermissionsKey, denyAll+tokenDocument(rotated.keys()))
 	if err := read(oldToken); err == nil {
 		t.Error("Allow() with a token signed by the old key = nil; want an error")
 	}

@@ -5,7 +5,7 @@
 // its transfers. A drained node still serves its local container engine, and returns to service after [Drainer.Cancel]
 // or a restart.
 //
-// A [Drainer] runs the steps that other packages provide in [Parts], and is safe for concurrent use. Start reading at
+// A [Drainer] runs the steps that other packages provide in [Deps], and is safe for concurrent use. Start reading at
 // [Drainer.Start].
 package drain
 
@@ -26,8 +26,8 @@ const (
 	pollInterval = 100 * time.Millisecond
 )
 
-// Parts are the steps of a drain that other packages implement.
-type Parts struct {
+// Deps holds the steps of a drain that other packages implement.
+type Deps struct {
 	// Leave announces that this node is draining, which takes it out of the ring. Rejoin undoes that.
 	Leave  func(context.Context) error
 	Rejoin func() error
@@ -53,8 +53,8 @@ func (p Progress) OutOfService() bool { return p.Drained || p.Waiting != "" }
 
 // A Drainer drains the node that it runs on.
 type Drainer struct {
-	parts Parts
-	log   *slog.Logger
+	deps Deps
+	log  *slog.Logger
 
 	controlMu iolock.Mutex // held by Start, Cancel and Close
 	stop      func()       // cancels the running drain and waits for it
@@ -64,8 +64,8 @@ type Drainer struct {
 }
 
 // New returns a Drainer for a node that is in service. The caller must call Close.
-func New(parts Parts, log *slog.Logger) *Drainer {
-	return &Drainer{parts: parts, log: log, stop: func() {}}
+func New(deps Deps, log *slog.Logger) *Drainer {
+	return &Drainer{deps: deps, log: log, stop: func() {}}
 }
 
 // Progress returns the current state of the drain.
@@ -116,7 +116,7 @@ func (d *Drainer) Cancel() error {
 	}
 
 	d.log.Info("node is back in service")
-	return d.parts.Rejoin()
+	return d.deps.Rejoin()
 }
 
 // Close stops a running drain. The node stays out of service.
@@ -141,26 +141,26 @@ func (d *Drainer) run(ctx context.Context) {
 	}
 
 	d.log.Warn("drain failed", slog.Any("error", err))
-	if err := d.parts.Rejoin(); err != nil {
+	if err := d.deps.Rejoin(); err != nil {
 		d.log.Error("cannot return the node to service after a failed drain", slog.Any("error", err))
 	}
 	d.setProgress(Progress{Failed: err.Error()})
 }
 
 // drain takes this node out of service. It leaves the ring and, on a server, hands over the Raft vote and replicas. It
-// then waits up to Parts.Grace for transfers to finish.
+// then waits up to Deps.Grace for transfers to finish.
 func (d *Drainer) drain(ctx context.Context) error {
-	if err := d.parts.Leave(ctx); err != nil {
+	if err := d.deps.Leave(ctx); err != nil {
 		return err
 	}
-	if d.parts.HandOver != nil {
+	if d.deps.HandOver != nil {
 		if err := d.handOver(ctx); err != nil {
 			return err
 		}
 	}
 
 	d.setProgress(Progress{Waiting: "transfers end"})
-	poll(ctx, d.parts.Grace, d.parts.Idle)
+	poll(ctx, d.deps.Grace, d.deps.Idle)
 	return nil
 }
 
@@ -171,7 +171,7 @@ func (d *Drainer) handOver(ctx context.Context) error {
 		return err
 	}
 	d.setProgress(Progress{Waiting: "the hosted images have been copied to other servers"})
-	if err := d.parts.HandOver(ctx); err != nil {
+	if err := d.deps.HandOver(ctx); err != nil {
 		return fmt.Errorf("cannot move hosted images to other servers: %w", err)
 	}
 	return d.awaitQuorum(ctx) // another server may have failed during the copy
@@ -183,7 +183,7 @@ func (d *Drainer) awaitQuorum(ctx context.Context) error {
 
 	var err error
 	poll(ctx, voteTimeout, func() bool {
-		err = d.parts.CanLose()
+		err = d.deps.CanLose()
 		return err == nil
 	})
 	if err != nil {

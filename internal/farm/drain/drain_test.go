@@ -22,7 +22,7 @@ type server struct {
 
 func newServer(t *testing.T) *server {
 	s := &server{copied: make(chan error, 1)}
-	s.Drainer = drain.New(drain.Parts{
+	s.Drainer = drain.New(drain.Deps{
 		Leave:  func(context.Context) error { s.outOfRing.Store(true); return nil },
 		Rejoin: func() error { s.outOfRing.Store(false); return nil },
 		CanLose: func() error {

@@ -119,7 +119,7 @@ func (t *Trust) Alarms() []string {
 }
 
 func (t *Trust) isAlone() bool {
-	return len(t.parts.Others(func(*member.Member) bool { return true })) == 0
+	return len(t.deps.Others(func(*member.Member) bool { return true })) == 0
 }
 
 // firstFarmCheck delays the first check for another farm, to give the node time to join through gossip.
@@ -152,7 +152,7 @@ func (t *Trust) watchForOtherFarm(ctx context.Context) {
 // the agent already has the same revocation list as a live server.
 func (t *Trust) findRevocation(ctx context.Context) error {
 	own := t.RevocationsHash()
-	isInSync := len(t.parts.Others(func(m *member.Member) bool { return m.Server && m.Revocations == own })) > 0
+	isInSync := len(t.deps.Others(func(m *member.Member) bool { return m.Server && m.Revocations == own })) > 0
 	if isInSync || t.token.ID() == "" || t.needsCertificate() {
 		return nil
 	}
@@ -164,7 +164,7 @@ func (t *Trust) findRevocation(ctx context.Context) error {
 
 // findOtherFarm returns an error if any host in the join list belongs to another farm.
 func (t *Trust) findOtherFarm(ctx context.Context) error {
-	for _, address := range t.parts.JoinAddresses() {
+	for _, address := range t.deps.JoinAddresses() {
 		raw, err := t.dial(ctx, address)
 		if err != nil {
 			continue

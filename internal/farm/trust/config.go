@@ -25,8 +25,8 @@ type Config struct {
 	NewKey func() (*ecdsa.PrivateKey, error)
 }
 
-// Parts holds the dependencies of a Trust. Open does not call any of them.
-type Parts struct {
+// Deps holds the dependencies of a Trust. Open does not call any of them.
+type Deps struct {
 	// Network is the host network that an agent uses to enroll.
 	Network hostnet.Network
 	// Others returns the other live members for which keep returns true. keep must not block or retain the member.

@@ -89,7 +89,7 @@ type joinResult struct {
 // requestFromAny requests a certificate from the hosts in the join list, following their referrals to servers. It
 // returns the first certificate issued. If all requests fail, it returns the most informative error.
 func (t *Trust) requestFromAny(ctx context.Context) (*trustpb.JoinReply, error) {
-	hosts := t.resolve(ctx, t.parts.JoinAddresses())
+	hosts := t.resolve(ctx, t.deps.JoinAddresses())
 	if len(hosts) == 0 {
 		return nil, errors.New(
 			"the `join` setting is empty: add one or more of the farm's hosts to it, then restart p2pd")
@@ -173,7 +173,7 @@ func (t *Trust) resolve(ctx context.Context, hosts []string) []string {
 	var addresses []string
 	for _, address := range hosts {
 		host, port, _ := net.SplitHostPort(address)
-		ips, err := t.parts.Network.Resolve(ctx, host)
+		ips, err := t.deps.Network.Resolve(ctx, host)
 		if err != nil {
 			addresses = append(addresses, address)
 		}
@@ -240,7 +240,7 @@ func (t *Trust) requestFrom(
 func (t *Trust) dial(ctx context.Context, address string) (net.Conn, error) {
 	ctx, cancel := context.WithTimeout(ctx, connectTimeout)
 	defer cancel()
-	return t.parts.Network.Dial(ctx, "tcp", address, nil)
+	return t.deps.Network.Dial(ctx, "tcp", address, nil)
 }
 
 // secureJoin performs the TLS handshake on a connection to a gossip port, and verifies that the other side is a member
@@ -278,7 +278,7 @@ func (t *Trust) accept(reply *trustpb.JoinReply) error {
 	t.report(diskAlarm, errors.Join(t.revocations.write(t.cfg), stored.write(t.cfg)))
 
 	t.closeRevoked()
-	t.parts.Changed()
+	t.deps.Changed()
 	t.log.Info("node received its certificate", slog.String("token", t.token.String()))
 	return nil
 }

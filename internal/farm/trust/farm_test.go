@@ -49,15 +49,15 @@ func (h *host) writeToken(text string) { must(h.t, os.WriteFile(h.cfg.TokenFile,
 func (h *host) open() *host {
 	h.t.Helper()
 	var err error
-	h.Trust, err = trust.Open(h.cfg, h.parts(), slog.New(slog.DiscardHandler))
+	h.Trust, err = trust.Open(h.cfg, h.deps(), slog.New(slog.DiscardHandler))
 	must(h.t, err)
 	must(h.t, h.Save())
 	h.Enroll(h.t.Context())
 	return h
 }
 
-func (h *host) parts() trust.Parts {
-	return trust.Parts{
+func (h *host) deps() trust.Deps {
+	return trust.Deps{
 		Network: hostnet.OS{},
 		Others: func(keep func(*member.Member) bool) []member.Member {
 			return slices.DeleteFunc(slices.Clone(h.others), func(m member.Member) bool { return !keep(&m) })

@@ -207,7 +207,7 @@ func TestOpenDoesNotModifyStoredIdentity(t *testing.T) {
 	second.Name = "other"
 	second.Token = token.NewSecret().ServerToken().Text()
 
-	_, err := trust.Open(second, h.parts(), slog.New(slog.DiscardHandler))
+	_, err := trust.Open(second, h.deps(), slog.New(slog.DiscardHandler))
 	must(t, err)
 	if h.open(); h.ID() != id || h.ChangedFarm() {
 		t.Errorf("after a second Open with another name and token: ID() = %s, ChangedFarm() = %v; want %s, false",
@@ -220,7 +220,7 @@ func TestOpenRejectsCorruptIdentity(t *testing.T) {
 	file := filepath.Join(h.cfg.Dir, "trust", "identity.json")
 	must(t, os.WriteFile(file, []byte("{"), 0o600))
 
-	_, err := trust.Open(h.cfg, h.parts(), slog.New(slog.DiscardHandler))
+	_, err := trust.Open(h.cfg, h.deps(), slog.New(slog.DiscardHandler))
 	if !errors.Is(err, trust.ErrSetup) || !strings.Contains(err.Error(), file) {
 		t.Errorf("Open() with a corrupt identity file = %v; want ErrSetup mentioning %s", err, file)
 	}
@@ -238,7 +238,7 @@ func TestOpenRejectsCorruptGossipKey(t *testing.T) {
 	file := filepath.Join(h.cfg.Dir, "trust", "identity.json")
 	must(t, os.WriteFile(file, []byte(damaged), 0o600))
 
-	_, err := trust.Open(h.cfg, h.parts(), slog.New(slog.DiscardHandler))
+	_, err := trust.Open(h.cfg, h.deps(), slog.New(slog.DiscardHandler))
 	if !errors.Is(err, trust.ErrSetup) || !strings.Contains(err.Error(), file) {
 		t.Errorf("Open() with a corrupt gossip key = %v; want ErrSetup mentioning %s", err, file)
 	}

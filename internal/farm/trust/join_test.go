@@ -34,7 +34,7 @@ func openInMemory(t testing.TB, emptyDir string, tok token.Token) *Trust {
 	cfg := Config{Dir: emptyDir, Token: tok.Text(), NewKey: func() (*ecdsa.PrivateKey, error) {
 		return ecdsa.ParseRawPrivateKey(elliptic.P256(), bytes.Repeat([]byte{1}, 32))
 	}}
-	node, err := Open(cfg, Parts{Changed: func() {}}, slog.New(slog.DiscardHandler))
+	node, err := Open(cfg, Deps{Changed: func() {}}, slog.New(slog.DiscardHandler))
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -84,7 +84,7 @@ func (t *Trust) serveJoinConn(ctx context.Context, raw net.Conn, slot *handshake
 	if t.issuer == nil {
 		_, _ = protodelim.MarshalTo(conn, &trustpb.JoinReply{
 			Servers:     t.serverAddresses(),
-			PeerAddress: t.parts.PeerAddress(),
+			PeerAddress: t.deps.PeerAddress(),
 		})
 		return
 	}
@@ -102,7 +102,7 @@ func (t *Trust) serveJoinConn(ctx context.Context, raw net.Conn, slot *handshake
 		reply.Revoked = ok && rejected.Reason == handshake.Revoked
 	}
 
-	reply.PeerAddress = t.parts.PeerAddress()
+	reply.PeerAddress = t.deps.PeerAddress()
 	_, _ = protodelim.MarshalTo(conn, reply)
 }
 
@@ -151,7 +151,7 @@ func (t *Trust) certify(request *trustpb.JoinRequest) (*trustpb.JoinReply, error
 // serverAddresses returns the gossip addresses of some live servers.
 func (t *Trust) serverAddresses() []string {
 	var addresses []string
-	for _, m := range t.parts.Others(func(m *member.Member) bool { return m.Server }) {
+	for _, m := range t.deps.Others(func(m *member.Member) bool { return m.Server }) {
 		addresses = append(addresses, m.GossipAddr)
 	}
 	rand.Shuffle(len(addresses), func(i, j int) { addresses[i], addresses[j] = addresses[j], addresses[i] })

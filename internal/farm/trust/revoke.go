@@ -129,7 +129,7 @@ func (t *Trust) merge(list *trustpb.Revocations) error {
 
 	t.closeRevoked()
 	t.report(diskAlarm, t.revocations.write(t.cfg))
-	t.parts.Changed()
+	t.deps.Changed()
 	t.MembersChanged()
 	t.log.Info("revocations changed", slog.Int("revocations", len(t.revocations.list().Entries)))
 	return nil
@@ -191,7 +191,7 @@ func (t *Trust) syncRevocations(ctx context.Context) {
 
 func (t *Trust) outOfSyncMembers() []member.Member {
 	own := t.revocations.sum()
-	return slices.DeleteFunc(t.parts.Others(func(m *member.Member) bool { return m.Revocations != own }), t.Blocks)
+	return slices.DeleteFunc(t.deps.Others(func(m *member.Member) bool { return m.Revocations != own }), t.Blocks)
 }
 
 // syncWith sends this node's revocations to m and merges the revocations in the reply.
@@ -199,7 +199,7 @@ func (t *Trust) syncWith(ctx context.Context, m member.Member) error {
 	ctx, cancel := context.WithTimeout(ctx, syncTimeout)
 	defer cancel()
 
-	conn, err := t.parts.Conn(m.PeerAddr)
+	conn, err := t.deps.Conn(m.PeerAddr)
 	if err != nil {
 		return err
 	}

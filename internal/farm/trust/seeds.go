@@ -44,7 +44,7 @@ func CheckSeeds(ctx context.Context, network hostnet.Network, tok token.Token, s
 	}
 
 	t := &Trust{
-		parts:    Parts{Network: network},
+		deps:     Deps{Network: network},
 		token:    tok,
 		key:      key,
 		identity: identity{Farm: tok.Farm()},

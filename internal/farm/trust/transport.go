@@ -111,7 +111,7 @@ func (t *Trust) verify(chain []*x509.Certificate) (principal, error) {
 // several members, because a new host may reuse it before gossip removes the old host.
 func (t *Trust) checkExpected(address, id string) error {
 	var expected []string
-	for _, m := range t.parts.Others(func(m *member.Member) bool { return m.PeerAddr == address }) {
+	for _, m := range t.deps.Others(func(m *member.Member) bool { return m.PeerAddr == address }) {
 		expected = append(expected, m.ID)
 	}
 	if len(expected) == 0 || slices.Contains(expected, id) {

@@ -30,9 +30,9 @@ var (
 
 // A Trust holds this node's identity and certificate, and verifies the certificates of other nodes.
 type Trust struct {
-	cfg   Config
-	parts Parts
-	log   *slog.Logger
+	cfg  Config
+	deps Deps
+	log  *slog.Logger
 
 	before, identity identity // the identity as read from disk, and as updated by Open
 	key              *ecdsa.PrivateKey
@@ -57,7 +57,7 @@ type Trust struct {
 // Open determines the node's ID, role and farm from its configuration and data directory. It writes nothing, because
 // another process may be using the directory. The caller must then lock the directory, handle any changes reported by
 // ChangedFarm and LostCatalog, and call Save.
-func Open(cfg Config, parts Parts, log *slog.Logger) (*Trust, error) {
+func Open(cfg Config, deps Deps, log *slog.Logger) (*Trust, error) {
 	if cfg.Dir == "" {
 		return nil, errors.New("trust: data directory is required")
 	}
@@ -65,7 +65,7 @@ func Open(cfg Config, parts Parts, log *slog.Logger) (*Trust, error) {
 	limits := handshake.Limits{Running: maxHandshakes, Waiting: maxWaiting, PerIP: maxHandshakesPerIP}
 	t := &Trust{
 		cfg:            cfg,
-		parts:          parts,
+		deps:           deps,
 		log:            log,
 		handshaker:     &handshake.Handshaker{Timeout: handshakeTimeout, Rejections: handshake.NewRejections(log)},
 		memberSlots:    handshake.NewLimiter(limits),

@@ -15,7 +15,7 @@ func TestUnpackUsesImpairedServerOnlyAsLastResort(t *testing.T) {
 	}
 
 	for want, lost := range map[string][]string{"healthy": nil, "slow": {"healthy"}} {
-		u := &Unpacker{parts: Parts{
+		u := &Unpacker{deps: Deps{
 			Members: func(keep func(*member.Member) bool) []member.Member {
 				return slices.DeleteFunc(slices.Clone(members), func(m member.Member) bool { return !keep(&m) })
 			},

@@ -38,8 +38,8 @@ const (
 	maxQueued = 1024
 )
 
-// Parts holds the dependencies of an Unpacker. All are required.
-type Parts struct {
+// Deps holds the dependencies of an Unpacker. All are required.
+type Deps struct {
 	Self  member.Member
 	Store *blobstore.Store
 	// TempDir is the directory for file system images that are being written.
@@ -67,17 +67,17 @@ type source struct {
 
 // An Unpacker finds unpacked layers. On a server it also creates them.
 type Unpacker struct {
-	parts    Parts
+	deps     Deps
 	worker   *worker
 	expected chan source    // layers queued by Expect
 	pushed   chan oci.Image // images queued by Pushed
 }
 
 // New returns an Unpacker, and registers its metrics. The caller must call Run.
-func New(parts Parts, log *slog.Logger) *Unpacker {
+func New(deps Deps, log *slog.Logger) *Unpacker {
 	return &Unpacker{
-		parts:    parts,
-		worker:   newWorker(parts, log),
+		deps:     deps,
+		worker:   newWorker(deps, log),
 		expected: make(chan source, maxQueued),
 		pushed:   make(chan oci.Image, maxQueued),
 	}
@@ -87,7 +87,7 @@ func New(parts Parts, log *slog.Logger) *Unpacker {
 func (u *Unpacker) Run(ctx context.Context) error {
 	var tasks sync.WaitGroup
 	defer tasks.Wait()
-	if u.parts.Self.Server {
+	if u.deps.Self.Server {
 		tasks.Go(func() { u.worker.run(ctx) })
 	}
 
@@ -105,7 +105,7 @@ func (u *Unpacker) Run(ctx context.Context) error {
 
 // isWanted reports whether any host of the farm mounts unpacked layers.
 func (u *Unpacker) isWanted() bool {
-	return len(u.parts.Members(func(m *member.Member) bool { return m.FastStart && m.Alive() })) > 0
+	return len(u.deps.Members(func(m *member.Member) bool { return m.FastStart && m.Alive() })) > 0
 }
 
 // Pushed asks the servers to unpack a pushed image's layers, if any host uses fast start. It does not block. image must
@@ -124,7 +124,7 @@ func (u *Unpacker) Pushed(image oci.Image) {
 func (u *Unpacker) expectManifest(ctx context.Context, image oci.Image) {
 	ctx, cancel := context.WithTimeout(ctx, manifestTimeout)
 	defer cancel()
-	mediaType, raw, err := u.parts.Manifest(ctx, image.Repository, image.Digest)
+	mediaType, raw, err := u.deps.Manifest(ctx, image.Repository, image.Digest)
 	if err != nil {
 		return
 	}
@@ -194,8 +194,8 @@ func (u *Unpacker) find(ctx context.Context, s source) (reply *unpackpb.FindRepl
 // unpacking it. The hash ring that assigns downloads is unsuitable here, because it would reassign layers whenever an
 // agent joins.
 func (u *Unpacker) serversFor(layer oci.Digest) []member.Member {
-	lost := u.parts.Lost()
-	servers := u.parts.Members(func(m *member.Member) bool {
+	lost := u.deps.Lost()
+	servers := u.deps.Members(func(m *member.Member) bool {
 		return m.Server && m.Alive() && !slices.Contains(lost, m.ID)
 	})
 
@@ -216,11 +216,11 @@ func (u *Unpacker) query(
 	ctx, cancel := context.WithTimeout(ctx, queryTimeout)
 	defer cancel()
 
-	if server.ID == u.parts.Self.ID {
+	if server.ID == u.deps.Self.ID {
 		return service{u: u}.Find(ctx, q)
 	}
 
-	conn, err := u.parts.Conn(server.PeerAddr)
+	conn, err := u.deps.Conn(server.PeerAddr)
 	if err != nil {
 		return nil, err
 	}

@@ -50,7 +50,7 @@ const (
 
 // A worker unpacks the layers for which its server is responsible.
 type worker struct {
-	parts      Parts
+	deps       Deps
 	log        *slog.Logger
 	results    *prometheus.CounterVec
 	queue      chan source
@@ -62,9 +62,9 @@ type worker struct {
 	queued map[oci.Digest]bool // includes layers that are being unpacked
 }
 
-func newWorker(parts Parts, log *slog.Logger) *worker {
+func newWorker(deps Deps, log *slog.Logger) *worker {
 	w := &worker{
-		parts:      parts,
+		deps:       deps,
 		log:        log,
 		queue:      make(chan source, maxQueued),
 		convertSem: make(chan struct{}, 1),
@@ -81,7 +81,7 @@ func newWorker(parts Parts, log *slog.Logger) *worker {
 		w.results.WithLabelValues(result)
 	}
 
-	parts.Metrics.MustRegister(w.results, prometheus.NewGaugeFunc(prometheus.GaugeOpts{
+	deps.Metrics.MustRegister(w.results, prometheus.NewGaugeFunc(prometheus.GaugeOpts{
 		Name: "p2pd_unpack_queued_layers",
 		Help: "Layers that are queued or being unpacked on this server.",
 	}, func() float64 {
@@ -102,7 +102,7 @@ func (w *worker) lookUp(layer oci.Digest) *unpackpb.FindReply {
 	none := &unpackpb.FindReply{Known: w.queued[layer]}
 	w.mu.Unlock()
 
-	raw, _, err := w.parts.Store.Record(recordKind, layer.String())
+	raw, _, err := w.deps.Store.Record(recordKind, layer.String())
 	reply := &unpackpb.FindReply{}
 	if err != nil || proto.Unmarshal(raw, reply) != nil {
 		return none
@@ -115,7 +115,7 @@ func (w *worker) lookUp(layer oci.Digest) *unpackpb.FindReply {
 
 	d, err := oci.ParseDigest(reply.GetDigest())
 	if err == nil {
-		_, err = w.parts.Store.Stat(d)
+		_, err = w.deps.Store.Stat(d)
 	}
 	if err != nil { // the unpacked layer was evicted
 		return none
@@ -199,7 +199,7 @@ func (w *worker) record(layer oci.Digest, reply *unpackpb.FindReply, expires tim
 	if err != nil {
 		return err
 	}
-	return w.parts.Store.PutRecord(recordKind, layer.String(), raw, expires)
+	return w.deps.Store.PutRecord(recordKind, layer.String(), raw, expires)
 }
 
 // unpack fetches a layer, converts it, and stores the result.
@@ -237,7 +237,7 @@ func (w *worker) unpack(ctx context.Context, s source) (*unpackpb.FindReply, err
 	// with the original.
 	hash := s.digest.New()
 	input := io.TeeReader(io.NewSectionReader(original.File(), 0, original.Size()), hash)
-	layer, err := Convert(ctx, erofs.NewWriter(image, scratch, w.parts.Store.Capacity()/cacheShare), input,
+	layer, err := Convert(ctx, erofs.NewWriter(image, scratch, w.deps.Store.Capacity()/cacheShare), input,
 		original.Size())
 	if _, readErr := io.Copy(io.Discard, input); readErr != nil {
 		return nil, readErr
@@ -264,10 +264,10 @@ func (w *worker) fetch(ctx context.Context, s source) (*blobstore.Blob, error) {
 	ctx, cancel := context.WithTimeout(ctx, fetchTimeout)
 	defer cancel()
 	return backoff.Retry(ctx, func() (*blobstore.Blob, error) {
-		if err := w.parts.Fetch(ctx, s.repo, oci.Descriptor{Digest: s.digest, Size: s.size}); err != nil {
+		if err := w.deps.Fetch(ctx, s.repo, oci.Descriptor{Digest: s.digest, Size: s.size}); err != nil {
 			return nil, err
 		}
-		return w.parts.Store.Open(s.digest)
+		return w.deps.Store.Open(s.digest)
 	}, backoff.WithMaxTries(maxFetchAttempts), backoff.WithBackOff(backoff.NewConstantBackOff(fetchRetryDelay)))
 }
 
@@ -279,7 +279,7 @@ type tempFile struct {
 }
 
 func (w *worker) newTempFile() (tempFile, error) {
-	f, err := os.CreateTemp(w.parts.TempDir, "unpack-")
+	f, err := os.CreateTemp(w.deps.TempDir, "unpack-")
 	if err != nil {
 		return tempFile{}, err
 	}
@@ -287,7 +287,7 @@ func (w *worker) newTempFile() (tempFile, error) {
 		_ = f.Close()
 		return tempFile{}, err
 	}
-	return tempFile{f, w.parts.Store}, nil
+	return tempFile{f, w.deps.Store}, nil
 }
 
 func (f tempFile) Write(p []byte) (int, error) {
@@ -299,7 +299,7 @@ func (f tempFile) Write(p []byte) (int, error) {
 
 // store copies an unpacked layer into the cache, and returns its digest.
 func (w *worker) store(ctx context.Context, image io.ReaderAt, size int64) (oci.Digest, error) {
-	upload, err := w.parts.Store.StartPeerUpload(oci.SHA256, size)
+	upload, err := w.deps.Store.StartPeerUpload(oci.SHA256, size)
 	if err != nil {
 		return oci.Digest{}, err
 	}
@@ -313,6 +313,6 @@ func (w *worker) store(ctx context.Context, image io.ReaderAt, size int64) (oci.
 		return oci.Digest{}, err
 	}
 
-	w.parts.Announce(d)
+	w.deps.Announce(d)
 	return d, nil
 }

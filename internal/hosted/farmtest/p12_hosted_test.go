@@ -107,7 +107,7 @@ func attackCatalog(t *testing.T, target *attacker.Target, catalogID string) {
 	for _, do := range []state.Action{
 		state.DeleteTag{Repository: "team/app", Tag: "latest"},
 		state.Unpin{Name: "farm.internal/team/app:stable"},
-		state.SetSetting{Key: access.RightsKey},
+		state.SetSetting{Key: access.PermissionsKey},
 		state.SetSetting{Key: access.UserKeys + "mallory", Value: []byte("hash")},
 	} {
 		_, err := target.Catalog.Apply(t.Context(),

@@ -48,8 +48,8 @@ type Network interface {
 	Watch(ctx context.Context, m member.Member, call func(context.Context) error) error
 }
 
-// Parts are the dependencies of a Client. All are required.
-type Parts struct {
+// Deps holds the dependencies of a Client. All are required.
+type Deps struct {
 	// Zone is this node's zone. Servers in the same zone are preferred.
 	Zone string
 	// Members returns the live members. Their advertised roles are used only to find candidates; the connection
@@ -62,14 +62,14 @@ type Parts struct {
 
 // A Client forwards requests to servers.
 type Client struct {
-	parts   Parts
+	deps    Deps
 	buffers bulk.Pool
 	last    atomic.Value // string: ID of the last server that responded
 	full    atomic.Value // string: ID of the last server that was out of space
 }
 
 // NewClient returns a Client. It starts no goroutines.
-func NewClient(parts Parts) *Client { return &Client{parts: parts} }
+func NewClient(deps Deps) *Client { return &Client{deps: deps} }
 
 // A Response is a server's HTTP response.
 type Response struct {
@@ -103,7 +103,7 @@ func (c *Client) Pass(r *http.Request, server string) (*Response, error) {
 	var response *Response
 	err := ErrNoServer
 	for _, m := range servers {
-		if !c.parts.Network.Reachable(r.Context(), m) {
+		if !c.deps.Network.Reachable(r.Context(), m) {
 			continue
 		}
 
@@ -136,7 +136,7 @@ func (c *Client) Pass(r *http.Request, server string) (*Response, error) {
 // candidates returns the live servers in order of preference. If a server ID is given, it returns at most that server.
 func (c *Client) candidates(only string) []member.Member {
 	var servers []member.Member
-	for _, m := range c.parts.Members() {
+	for _, m := range c.deps.Members() {
 		isWanted := only == "" || m.ID == only
 		if m.Server && isWanted {
 			servers = append(servers, m)
@@ -153,7 +153,7 @@ func (c *Client) candidates(only string) []member.Member {
 			return 0
 		case m.ID == full:
 			return 3
-		case m.Zone == c.parts.Zone:
+		case m.Zone == c.deps.Zone:
 			return 1
 		}
 		return 2
@@ -169,7 +169,7 @@ type bodyError struct{ error }
 
 func (c *Client) passTo(r *http.Request, to member.Member) (*Response, error) {
 	var reply *relaypb.PassReply
-	err := c.parts.Network.Watch(r.Context(), to, func(ctx context.Context) (err error) {
+	err := c.deps.Network.Watch(r.Context(), to, func(ctx context.Context) (err error) {
 		reply, err = c.exchange(ctx, r, to)
 		return err
 	})
@@ -194,7 +194,7 @@ func (c *Client) passTo(r *http.Request, to member.Member) (*Response, error) {
 }
 
 func (c *Client) exchange(ctx context.Context, r *http.Request, to member.Member) (*relaypb.PassReply, error) {
-	conn, err := c.parts.Conn(to.PeerAddr)
+	conn, err := c.deps.Conn(to.PeerAddr)
 	if err != nil {
 		return nil, err
 	}

@@ -62,7 +62,7 @@ func newClient(t *testing.T, near, far http.HandlerFunc) *relay.Client {
 		{ID: "near", PeerAddr: "near", Zone: "a", Server: true, State: member.Active},
 		{ID: "far", PeerAddr: "far", Zone: "b", Server: true, State: member.Active},
 	}
-	return relay.NewClient(relay.Parts{
+	return relay.NewClient(relay.Deps{
 		Zone:    "a",
 		Members: func() []member.Member { return members },
 		Network: conns,

@@ -201,7 +201,7 @@ func (f *farm) start(id, dir string) *node {
 		f.t.Fatal(err)
 	}
 
-	n.Replicator, err = New(cfg, Parts{
+	n.Replicator, err = New(cfg, Deps{
 		Store:     n.store,
 		Catalog:   f,
 		Member:    f.member,

@@ -42,8 +42,8 @@ type Content interface {
 	Holds(d oci.Digest) bool
 }
 
-// Parts are the dependencies of a Replicator. All are required.
-type Parts struct {
+// Deps holds the dependencies of a Replicator. All are required.
+type Deps struct {
 	Store   *blobstore.Store
 	Catalog Catalog
 	// Member returns the gossip state of a node, including the local node.
@@ -78,18 +78,18 @@ type Replicator struct {
 	repaired, repairedBytes, sent, sentBytes, failed atomic.Int64
 }
 
-// New returns a Replicator for the hosted blobs in parts.Store. It starts no goroutines.
-func New(cfg Config, parts Parts, log *slog.Logger) (*Replicator, error) {
+// New returns a Replicator for the hosted blobs in deps.Store. It starts no goroutines.
+func New(cfg Config, deps Deps, log *slog.Logger) (*Replicator, error) {
 	if err := cfg.Validate(); err != nil {
 		return nil, err
 	}
 
 	r := &Replicator{
 		cfg:        cfg,
-		catalog:    parts.Catalog,
+		catalog:    deps.Catalog,
 		log:        log,
-		local:      newLocalBlobs(parts.Store, cfg.Grace, parts.Changed),
-		peers:      &peers{conn: parts.Conn, reachable: parts.Reachable, sending: make(chan struct{}, maxSending)},
+		local:      newLocalBlobs(deps.Store, cfg.Grace, deps.Changed),
+		peers:      &peers{conn: deps.Conn, reachable: deps.Reachable, sending: make(chan struct{}, maxSending)},
 		uploads:    &forwardedUploads{byID: make(map[string]*forwardedUpload)},
 		limiter:    rate.NewLimiter(rate.Inf, 0),
 		collecting: make(chan struct{}, 1),
@@ -97,14 +97,14 @@ func New(cfg Config, parts Parts, log *slog.Logger) (*Replicator, error) {
 	}
 	r.roster = &roster{
 		self:    cfg.Node,
-		ids:     parts.Catalog.Servers,
-		member:  parts.Member,
+		ids:     deps.Catalog.Servers,
+		member:  deps.Member,
 		local:   r.local,
 		peers:   r.peers,
 		dropped: make(map[string]*server),
 	}
 
-	if parts.Store.Usage().Hosted == 0 { // a server with no blobs is new; see expectedBack
+	if deps.Store.Usage().Hosted == 0 { // a server with no blobs is new; see expectedBack
 		r.roster.lastJoin = time.Now()
 	}
 	if cfg.RepairRate > 0 {

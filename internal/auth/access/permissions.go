@@ -12,21 +12,21 @@ import (
 	"github.com/pullonce/pullonce/internal/auth"
 )
 
-// rights holds the farm's parsed access rules.
-type rights struct {
+// permissions holds the farm's parsed access rules.
+type permissions struct {
 	raw    []byte
 	rules  Rules   // matched against hosted repository paths
 	deploy Rules   // matched against fully qualified names
 	tokens *tokens // nil if the farm has no token service
 }
 
-// DefaultRights is the access rules document for a farm that has users but no rules yet.
-const DefaultRights = `# Anyone can pull images. Logged-in users can also push and delete them.
+// DefaultPermissions is the access rules document for a farm that has users but no rules yet.
+const DefaultPermissions = `# Anyone can pull images. Logged-in users can also push and delete them.
 rules: []
 `
 
-// A rightsDocument is the YAML form of the access rules.
-type rightsDocument struct {
+// A permissionsDocument is the YAML form of the access rules.
+type permissionsDocument struct {
 	Rules []ruleDocument `yaml:"rules"`
 	Token *TokenService  `yaml:"token"`
 }
@@ -54,23 +54,23 @@ func (w *stringList) UnmarshalYAML(n *yaml.Node) error {
 	return err
 }
 
-// CheckRights validates an access rules document. The error lists all problems found, with line numbers where possible.
-// An empty document is valid and disables access control. prefix is the registry name of hosted repositories.
-func CheckRights(prefix string, document []byte) error {
+// CheckPermissions validates an access rules document. The error lists all problems found, with line numbers where
+// possible. An empty document is valid and disables access control. prefix is the registry name of hosted repositories.
+func CheckPermissions(prefix string, document []byte) error {
 	if len(document) == 0 {
 		return nil
 	}
-	_, err := parseRights(prefix, document)
+	_, err := parsePermissions(prefix, document)
 	return err
 }
 
-func parseRights(prefix string, document []byte) (*rights, error) {
-	var d rightsDocument
+func parsePermissions(prefix string, document []byte) (*permissions, error) {
+	var d permissionsDocument
 	if err := yaml.Load(document, &d, yaml.WithKnownFields()); err != nil {
 		return nil, err
 	}
 
-	r := &rights{raw: bytes.Clone(document)}
+	r := &permissions{raw: bytes.Clone(document)}
 	var problems []error
 	for i, text := range d.Rules {
 		rule, err := text.parse()
@@ -94,7 +94,7 @@ func parseRights(prefix string, document []byte) (*rights, error) {
 
 // add adds rule to r. It rejects a pattern other than "*" that lacks a registry name. Such a pattern would match
 // nothing and leave the intended repositories unprotected.
-func (r *rights) add(prefix string, rule Rule) error {
+func (r *permissions) add(prefix string, rule Rule) error {
 	registry, path, hasPath := strings.Cut(rule.Match.String(), "/")
 	isHosted := hasPath && registry == prefix
 	isUpstream := hasPath && !isHosted && strings.Contains(registry, ".")

@@ -18,8 +18,8 @@ import (
 	"github.com/pullonce/pullonce/transfer/search"
 )
 
-// A parentCall is this node's Register call to its parent in a swarm.
-type parentCall struct {
+// A parentRegistration is this node's Register call to its parent in a swarm.
+type parentRegistration struct {
 	*resources
 	parent   member.Member
 	life     *lifetime
@@ -40,7 +40,7 @@ type parentCall struct {
 //
 // After a successful download, the registration stays open until the swarm stops, so that the parent can refer peers to
 // this node.
-func (c *parentCall) register(ctx context.Context, without []string, token string) error {
+func (c *parentRegistration) register(ctx context.Context, without []string, token string) error {
 	streamCtx, leave := context.WithCancelCause(c.life.ctx)
 	c.link = &parent{id: c.parent.ID, leave: leave, more: make(chan struct{}, 1)}
 
@@ -66,11 +66,11 @@ func (c *parentCall) register(ctx context.Context, without []string, token strin
 	return c.report(ctx, ended)
 }
 
-func (c *parentCall) isCrossZone() bool { return c.parent.Zone != c.cfg.Self.Zone }
+func (c *parentRegistration) isCrossZone() bool { return c.parent.Zone != c.cfg.Self.Zone }
 
 // open starts the Register stream and sends the initial request, which identifies the blob and lists this node's
 // pieces.
-func (c *parentCall) open(ctx context.Context, without []string, token string) error {
+func (c *parentRegistration) open(ctx context.Context, without []string, token string) error {
 	access := c.demand.Access()
 	conn, err := c.conn(c.parent)
 	if err != nil {
@@ -113,7 +113,7 @@ func (c *parentCall) open(ctx context.Context, without []string, token string) e
 
 // report sends status updates to the parent until the blob is downloaded or the call ends. It ignores send errors,
 // because c.receive reports why the stream failed.
-func (c *parentCall) report(ctx context.Context, ended <-chan error) error {
+func (c *parentRegistration) report(ctx context.Context, ended <-chan error) error {
 	wanted := c.demand.firstWanted
 	for !c.local.isWhole() {
 		select {
@@ -142,14 +142,14 @@ func (c *parentCall) report(ctx context.Context, ended <-chan error) error {
 
 // reportComplete tells the parent that this node has the whole blob. It first waits until the store has accepted or
 // rejected the blob.
-func (c *parentCall) reportComplete() {
+func (c *parentRegistration) reportComplete() {
 	if c.life.await(c.stream.Context(), c.stored) == nil && c.local.current().Pieces().Full() {
 		_ = c.stream.Send(&transferpb.RegisterRequest{Complete: true})
 	}
 }
 
 // receive processes the parent's replies until the call ends. It never returns nil.
-func (c *parentCall) receive(ctx context.Context) error {
+func (c *parentRegistration) receive(ctx context.Context) error {
 	for {
 		reply, err := c.stream.Recv()
 		if ctx.Err() != nil {
@@ -166,7 +166,7 @@ func (c *parentCall) receive(ctx context.Context) error {
 	}
 }
 
-func (c *parentCall) handle(ctx context.Context, r *transferpb.RegisterReply) error {
+func (c *parentRegistration) handle(ctx context.Context, r *transferpb.RegisterReply) error {
 	switch {
 	case r.GetDeclined():
 		return search.ErrDeclined
@@ -193,7 +193,7 @@ func (c *parentCall) handle(ctx context.Context, r *transferpb.RegisterReply) er
 	return c.extendSwarm(r)
 }
 
-func (c *parentCall) extendSwarm(r *transferpb.RegisterReply) error {
+func (c *parentRegistration) extendSwarm(r *transferpb.RegisterReply) error {
 	if c.x == nil || c.local.isWhole() {
 		return nil
 	}
@@ -223,7 +223,7 @@ func (c *parentCall) extendSwarm(r *transferpb.RegisterReply) error {
 
 // recordHeartbeat records the parent's progress and path to the root. If the path forms a cycle in which this node has
 // the lowest ID, recordHeartbeat breaks the cycle by returning a MovedError that redirects the search to this node.
-func (c *parentCall) recordHeartbeat(r *transferpb.RegisterReply) error {
+func (c *parentRegistration) recordHeartbeat(r *transferpb.RegisterReply) error {
 	c.life.meter().Add(codec.DecodeProgress(r.GetProgress()))
 	breaksCycle := c.rootPath.recordChain(c.link, r.GetWaitsFor(), pace{
 		throttled:    r.GetThrottled() || c.isCrossZone(),
@@ -239,7 +239,7 @@ func (c *parentCall) recordHeartbeat(r *transferpb.RegisterReply) error {
 
 // useList adopts the parent's piece list. Only the most recent parent may replace an existing list, and a root never
 // replaces its list.
-func (c *parentCall) useList(h *transferpb.ListHeader) error {
+func (c *parentRegistration) useList(h *transferpb.ListHeader) error {
 	list, err := codec.DecodeList(h)
 	if err == nil && list.Digest() != c.local.digest {
 		err = fmt.Errorf("received piece checksums for the wrong blob (%s)", list.Digest())
@@ -263,7 +263,7 @@ func (c *parentCall) useList(h *transferpb.ListHeader) error {
 
 // handleRedirect converts a redirect to a MovedError. It also merges any member list in the reply, because the parent
 // may have a different view of the ring.
-func (c *parentCall) handleRedirect(r *transferpb.RegisterReply) error {
+func (c *parentRegistration) handleRedirect(r *transferpb.RegisterReply) error {
 	if len(r.GetMembers()) > 0 {
 		c.members.Merge(r.GetMembers())
 	}
@@ -286,7 +286,7 @@ func (c *parentCall) handleRedirect(r *transferpb.RegisterReply) error {
 
 // receiveInline verifies and stores a small blob that the parent sent in one message. It applies the download rate
 // limit, and blocklists the parent if the digest does not match.
-func (c *parentCall) receiveInline(ctx context.Context, data []byte) error {
+func (c *parentRegistration) receiveInline(ctx context.Context, data []byte) error {
 	d := c.local.digest
 	n := int64(len(data))
 	c.traffic.Origins.Add(d, c.parent.ID, n)
