@@ -53,8 +53,7 @@ func (c *children) admit(
 }
 
 // isOwnSuccessor reports whether this node owns blob d and node id would take over from it. It uses only this node's
-// view of the farm. If it used the lost nodes that a request lists, any sender could make itself the successor and
-// bypass the limit on children.
+// view of the farm. The lost nodes that requests list can differ, which would make several senders the successor.
 func (r *resources) isOwnSuccessor(d oci.Digest, id string) bool {
 	view := r.members.View()
 	lost := r.tracker.Lost()
