@@ -22,6 +22,8 @@ const (
 
 var (
 	releaseVersion = regexp.MustCompile(`^` + versionPattern + `$`)
+	// developmentSuffix matches the suffix that git describe adds to a tag.
+	developmentSuffix = regexp.MustCompile(`(-\d+-g[0-9a-f]+|-dirty)$`)
 
 	// unreleasedHeading matches the heading of the changelog section for the next release.
 	unreleasedHeading = regexp.MustCompile(`(?m)^## (Unreleased|\S+ \(not yet released\))$`)
@@ -63,11 +65,11 @@ func setVersion(version string, today time.Time, stdout io.Writer) error {
 	return nil
 }
 
-// checkTag returns an error if tag is a release tag, such as v1.2.0, and setVersion has not prepared the checkout for
-// that release.
+// checkTag returns an error if tag, such as v1.2.0, is not a valid release tag or setVersion has not prepared the
+// checkout for that release. It accepts all development versions.
 func checkTag(tag string) error {
 	version, isTag := strings.CutPrefix(tag, "v")
-	if !isTag || !releaseVersion.MatchString(version) {
+	if !isTag || developmentSuffix.MatchString(version) {
 		return nil
 	}
 

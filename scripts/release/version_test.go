@@ -164,7 +164,9 @@ func TestCheckTagRequiresSetVersion(t *testing.T) {
 		"v" + nextVersion + "-rc1": true,
 		"v" + nextVersion + "-rc2": false,
 		"v" + nextVersion:          false,
+		"v" + nextVersion + "-RC1": false, // package managers would sort it after the final release
 		"v1.1.0-3-gabcdef0":        true,
+		"v1.1.0-dirty":             true,
 		"abcdef0":                  true,
 	} {
 		if err := checkTag(tag); (err == nil) != want {
