@@ -136,6 +136,14 @@ done | grep '^+'`
 			h.mustChangeNothing(1, install("incomplete"), "404", "cannot download")
 			h.mustChangeNothing(1, "sudo PULLONCE_DOWNLOAD_URL=/root sh install.sh", "must start with https://")
 		}},
+		{"errors omit mirror credentials", func(t *testing.T) {
+			for _, mirror := range []string{"incomplete", "corrupt"} {
+				command := strings.ReplaceAll(install(mirror), "http://", "http://bob:s3cret@")
+				if out := h.mustExit(1, command, releaseServer+"/"+mirror); strings.Contains(out, "s3cret") {
+					t.Errorf("output of %s contains the password:\n%s", command, out)
+				}
+			}
+		}},
 		{"default URL contains own version", func(*testing.T) {
 			h.mustChangeNothing(1, "sudo sh install.sh",
 				"cannot download https://github.com/", "/releases/download/v2/pullonce_2_")
@@ -178,9 +186,17 @@ done | grep '^+'`
 			h.mustChangeNothing(1, install(candidate), "cannot downgrade from version 2 to 2~rc1")
 		}},
 		{"removed package is installed from directory", func(*testing.T) {
-			h.run("cp /packages/pullonce_2_*.deb /root")
-			h.mustExit(0, fromDirectory, "installed version 2\n")
+			h.run("cd /root && mkdir 'my files' && cp install.sh /packages/pullonce_2_*.deb 'my files'")
+			h.mustExit(0, "cd 'my files' && "+fromDirectory, "installed version 2\n")
 			h.mustHavePackage("2 installed")
+		}},
+		{"upgrade fails if node does not restart", func(*testing.T) {
+			h.run("systemctl stop p2pd && dpkg --purge pullonce")
+			h.mustExit(0, install(candidate))
+			h.run("systemctl enable --now p2pd && mkdir -p /etc/systemd/system/p2pd.service.d")
+			h.write("/etc/systemd/system/p2pd.service.d/broken.conf", "[Service]\nExecStartPre=/bin/false")
+
+			h.mustExit(1, install(final), "p2pd did not start after the upgrade", "journalctl -u p2pd")
 		}},
 	})
 }
