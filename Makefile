@@ -16,16 +16,18 @@ build: ## build p2pd, p2pctl and p2pengine into bin/
 	$(GO) build -ldflags '$(LDFLAGS)' -o $(BIN)/ ./cmd/p2pd ./cmd/p2pctl ./cmd/p2pengine
 
 # The third commit after v1.2.0 gets version 1.2.0+3.gabcdef, and a release candidate gets 1.2.0~rc1. If there are no
-# tags, the base version is 0. Outside a Git checkout, the Helm chart's version is used.
+# tags, the base version is 0. Outside a Git checkout, the Helm chart's version is used with the suffix ~devel, so that
+# the release with that version counts as an upgrade.
 PACKAGE_VERSION ?= $(shell { git describe --tags --dirty || \
 	{ count=$$(git rev-list --count HEAD) && echo v0-$$count-g$$(git rev-parse --short HEAD); } || \
-	sed -n 's/^version: //p' packaging/helm/pullonce/Chart.yaml; } 2>/dev/null | \
+	sed -n 's/^version: \(.*\)/\1~devel/p' packaging/helm/pullonce/Chart.yaml; } 2>/dev/null | \
 	sed -E 's/^v//; s/-(alpha|beta|rc)/~\1/; s/-/+/; s/-/./g')
 RELEASE = SOURCE_DATE_EPOCH=$$(git log -1 --format=%ct 2>/dev/null || echo 0) $(GO) run ./scripts/release \
 	-version '$(VERSION)' -package-version '$(PACKAGE_VERSION)' -image '$(IMAGE)'
 
 .PHONY: package image release
-package: ## build a Debian package of p2pd, p2pctl and p2pengine into bin/
+package: ## build a Debian package of p2pd, p2pctl and p2pengine into bin/, replacing any earlier one
+	@rm -f $(BIN)/pullonce_*.deb
 	@$(RELEASE) -out $(BIN) deb
 
 image: ## build bin/pullonce-image.tar, for docker load or ctr import; IMAGE=name:tag
