@@ -99,7 +99,8 @@ func versionChanges(version string, today time.Time) (map[string]string, error) 
 	for _, f := range versionFields() {
 		field := regexp.MustCompile(`(?m)(` + f.prefix + `)` + versionPattern)
 		if !field.MatchString(after[f.path]) {
-			return nil, fmt.Errorf("%s has no version after %#q; update versionFields in scripts/release", f.path, f.prefix)
+			return nil, fmt.Errorf("%s has no version after %#q; update versionFields in scripts/release",
+				f.path, f.prefix)
 		}
 		after[f.path] = field.ReplaceAllString(after[f.path], "${1}"+version)
 	}

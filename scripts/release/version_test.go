@@ -71,9 +71,11 @@ func TestSetVersionUpdatesAllFiles(t *testing.T) {
 
 	files := readCheckout(t)
 	stale := regexp.MustCompile(`(?i)[^\d.]` + regexp.QuoteMeta(old.Version) + `\.?[^\d.]|` +
-		`no\s+release\s+(exists|yet)|not\s+(yet\s+)?(been\s+)?(released|published)\s+yet|not\s+yet\s+(been\s+)?released`)
+		`no\s+release\s+(exists|yet)|not\s+(yet\s+)?(been\s+)?(released|published)\s+yet|` +
+		`not\s+yet\s+(been\s+)?released`)
 	for path, text := range files {
-		mayMentionVersions := path == changelogFile || path == "docs/releasing.md" || strings.HasPrefix(path, "docs/adr/")
+		mayMentionVersions := path == changelogFile || path == "docs/releasing.md" ||
+			strings.HasPrefix(path, "docs/adr/")
 		if found := stale.FindString(text); found != "" && !mayMentionVersions {
 			t.Errorf("%s still contains %q; want it listed in versionFields, or in a note that matches %s",
 				path, found, noReleaseNote)

@@ -97,7 +97,8 @@ func TestInstallerLifecycle(t *testing.T) {
 	fromMirror := strings.TrimSpace(page.Take("PULLONCE_DOWNLOAD_URL=https://"))
 	fromDirectory := strings.TrimSpace(page.Take("PULLONCE_DOWNLOAD_URL=file://"))
 	install := func(directory string) string {
-		return strings.ReplaceAll(fromMirror, "https://mirror.example.com/pullonce/VERSION", releaseServer+"/"+directory)
+		const documented = "https://mirror.example.com/pullonce/VERSION"
+		return strings.ReplaceAll(fromMirror, documented, releaseServer+"/"+directory)
 	}
 
 	// The test already runs as root. This replacement for sudo gives the installer its own temporary directory.

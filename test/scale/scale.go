@@ -15,8 +15,8 @@ const (
 	// Waves makes the hosts pull a new image in ten waves of equal size. Each wave starts when the previous wave has
 	// finished.
 	Waves Scenario = "waves"
-	// PowerLoss is like Concurrent, but 5% of the hosts lose power when the upstream has sent half of the largest layer.
-	// These hosts include that layer's owner, and are excluded from the Result.
+	// PowerLoss is like Concurrent, but 5% of the hosts lose power when the upstream has sent half of the largest
+	// layer. These hosts include that layer's owner, and are excluded from the Result.
 	PowerLoss Scenario = "power-loss"
 	// Cached makes all hosts except one pull an image that the remaining host has cached.
 	Cached Scenario = "cached"
