@@ -38,7 +38,7 @@ func parseOptions(args []string, stderr io.Writer) (options, error) {
 	set.IntVar(&o.runs, "runs", 3, "`runs` of each figure")
 	set.BoolVar(&o.quick, "quick", false, "one run, with an eighth of the bytes: to try, not to quote")
 	set.StringVar(&o.against, "against", "", "measure each figure again with p2pd of this `commit`")
-	set.StringVar(&o.dir, "dir", os.TempDir(), "`folder` for data, about 10 GiB")
+	set.StringVar(&o.dir, "dir", os.TempDir(), "`folder` for data, about 10 GiB, or 20 GiB for scale")
 	set.StringVar(&o.json, "json", "", "write the results to this `file` as JSON lines")
 	set.StringVar(&o.profile, "profile", "",
 		"write CPU profiles of the nodes to this `folder`; they cost a few percent")

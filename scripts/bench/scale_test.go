@@ -27,7 +27,9 @@ func TestScaleMeasuresEachScenario(t *testing.T) {
 			}
 		}
 
-		want(rows[0], rows[0].Compared[0].Samples[0]/2, 10) // an owner already has some of the layers
+		if c.Scenario != scale.Waves { // in later waves, owners already have their layers
+			want(rows[0], rows[0].Compared[0].Samples[0], 10)
+		}
 		switch c.Scenario {
 		case scale.Concurrent, scale.Waves:
 			want(rows[1], 1, 1)
@@ -37,7 +39,7 @@ func TestScaleMeasuresEachScenario(t *testing.T) {
 			want(rows[1], 0, 0)
 		}
 		want(rows[2], 0, 0)
-		want(rows[3], 0.1, 1.5)
+		want(rows[3], 1, 1.5)
 		want(rows[4], 0.1, float64(c.Hosts))
 	}
 }

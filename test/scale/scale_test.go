@@ -51,8 +51,22 @@ type rollout struct {
 }
 
 func startRollout(t *testing.T, c scale.Case) *rollout {
-	servers := min(3, c.Hosts-1)
-	f := testfarm.Start(t, testfarm.Options{Servers: servers, Agents: c.Hosts - servers, OnDisk: true})
+	options := testfarm.Options{Servers: 3, Agents: c.Hosts - 3, OnDisk: true}
+	if c.Scenario == scale.Cached {
+		options = testfarm.Options{Servers: 1, OnDisk: true}
+	}
+	f := testfarm.Start(t, options)
+
+	eighth := c.ImageBytes / 8
+	image := testfarm.PutImage(t, f, 1, testfarm.AppRepo, tag, 4*eighth, 3*eighth, eighth)
+	if c.Scenario == scale.Cached {
+		// The other hosts join after this pull. Otherwise, they would cache the layers that they own.
+		testfarm.NoError(t, testfarm.PullImageOnce(t.Context(), f.Nodes[0], testfarm.AppRepo, tag))
+		for range c.Hosts - 1 {
+			f.AddAgent(nil)
+		}
+		f.Settle()
+	}
 
 	rate := c.LinkGbit * testfarm.Gbit
 	link := simnet.NetworkLink{Up: rate, Down: rate, Delay: simnet.LAN().Delay}
@@ -61,8 +75,6 @@ func startRollout(t *testing.T, c scale.Case) *rollout {
 		n.Host.SetNetworkLink(link)
 	}
 
-	eighth := c.ImageBytes / 8
-	image := testfarm.PutImage(t, f, 1, testfarm.AppRepo, tag, 4*eighth, 3*eighth, eighth)
 	time.Sleep(settleTime)
 	return &rollout{Case: c, t: t, farm: f, image: image}
 }
@@ -79,9 +91,7 @@ func (r *rollout) measure() scale.Result {
 		victims = r.chooseVictims()
 		pullers = r.farm.Others(victims...)
 	case scale.Cached:
-		r.pullInWaves(pullers[:1], 1)
 		pullers = pullers[1:]
-		time.Sleep(settleTime)
 	default:
 		r.t.Fatalf("unknown scenario %q", r.Scenario)
 	}
