@@ -163,6 +163,7 @@ race: ## test the packages with shared state, and one random day, under the race
 	$(RACE_TEST) ./ring -run Concurrent
 	$(RACE_TEST) ./test/randomday -seeds 1
 
+# The scale benchmark runs only with ONLY=scale. Each run takes about an hour and 20 GiB of memory.
 .PHONY: bench
 bench: ## run the docs/performance.md benchmarks (about 55 minutes); most need root; RUNS=3 ONLY=names JSON=file
 	@mkdir -p .cache/bench
