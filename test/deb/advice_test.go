@@ -144,7 +144,7 @@ func TestAdviceSolvesProblems(t *testing.T) {
 			agent.mustExit(0, joinAgent, "2 members")
 		}},
 		{"doctor: host is gone", func(*testing.T) {
-			agent.run("systemctl kill --signal=STOP p2pd")
+			agent.run("systemctl stop p2pd") // the systemd watchdog would restart a node that was only suspended
 			server.until("gone", "p2pctl node ls || true")
 
 			server.run(server.advice(doctor, `permanently gone, run (.*) on a server`))
