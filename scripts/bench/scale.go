@@ -119,7 +119,7 @@ func (b *bench) runScaleCase(ctx context.Context, program string, c scale.Case) 
 	return measured, nil
 }
 
-// scaleLabel describes a case. The descriptions separated by scaleSeparator are the first columns of the table.
+// scaleLabel returns the first three cells of a case's table row, joined by scaleSeparator.
 func scaleLabel(c scale.Case) string {
 	scenarios := map[scale.Scenario]string{
 		scale.Concurrent: "Concurrent cold pull",
