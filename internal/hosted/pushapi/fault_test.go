@@ -12,6 +12,7 @@ import (
 	"net/http/httptest"
 	"net/url"
 	"strings"
+	"sync"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -218,6 +219,76 @@ func TestUploadTakeoverInterruptsWriter(t *testing.T) {
 	})
 }
 
+// A takeover interrupts the previous request by expiring its read deadline. If that request's body is already complete,
+// net/http mistakes the expiry for a disconnect, and cancels all later requests on the connection.
+func TestUploadTakeoverDoesNotCancelLaterRequests(t *testing.T) {
+	for _, tt := range []struct {
+		name       string
+		pauseAtEOF time.Duration
+		wantStatus int
+	}{
+		{"during the last read", 2 * time.Second, http.StatusConflict},
+		{"after the last read", 0, http.StatusCreated},
+	} {
+		t.Run(tt.name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				f := registrytest.NewHosted(t, nil)
+				cfg := registrytest.HostedConfig()
+				store := slowCommit{registrytest.HostedLists{Hosted: f}, 2 * time.Second}
+				cfg.Hosting = pushapi.New(cfg.Config, store, cfg.Access, nil, "s1")
+				registry := registrytest.NewHandler(t, cfg.Config, f, nil)
+
+				handler := http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+					if err := r.Context().Err(); err != nil {
+						t.Errorf("%s request began with the context error %q; want none", r.Method, err)
+					}
+					if r.Method == http.MethodPut {
+						r = r.Clone(r.Context())
+						r.Body = pausedBody{r.Body, tt.pauseAtEOF}
+					}
+					registry.ServeHTTP(w, r)
+				})
+
+				servePipes(t, handler, func(c *pipeClient) {
+					location := c.do("POST", "/v2/farm.internal/a/blobs/uploads/", nil).Header.Get("Location")
+					other := &pipeClient{t, &http.Client{Transport: c.Transport.(*http.Transport).Clone()}}
+					defer other.CloseIdleConnections()
+					var takeover sync.WaitGroup
+					defer takeover.Wait()
+					takeover.Go(func() {
+						time.Sleep(time.Second)
+						other.do("PATCH", location, strings.NewReader("x"))
+					})
+
+					data := []byte("some bytes")
+					target := registrytest.WithDigest(location, oci.FromBytes(oci.SHA256, data))
+					if got := c.do("PUT", target, bytes.NewReader(data)); got.Status != tt.wantStatus {
+						t.Errorf("PUT = %d %s; want %d", got.Status, got.Body, tt.wantStatus)
+					}
+
+					if got := c.do("POST", "/v2/farm.internal/a/blobs/uploads/", nil); got.Status != 202 {
+						t.Errorf("POST after the takeover = %d %s; want 202", got.Status, got.Body)
+					}
+				})
+			})
+		})
+	}
+}
+
+// A pausedBody sleeps for pause before it returns io.EOF.
+type pausedBody struct {
+	io.ReadCloser
+	pause time.Duration
+}
+
+func (b pausedBody) Read(p []byte) (int, error) {
+	n, err := b.ReadCloser.Read(p)
+	if err == io.EOF {
+		time.Sleep(b.pause)
+	}
+	return n, err
+}
+
 // tryTakeover sends two overlapping PATCH requests for one upload and reports whether the second request succeeded.
 // The second request can fail if the server receives the two out of order.
 func tryTakeover(t *testing.T) bool {
@@ -284,26 +355,32 @@ func TestUnreadBodyDoesNotHoldConnection(t *testing.T) {
 func withPipeServer(t *testing.T, test func(t *testing.T, c *pipeClient, f *registrytest.Hosted)) {
 	synctest.Test(t, func(t *testing.T) {
 		f := registrytest.NewHosted(t, nil)
-		p := registrytest.NewPipes()
-		server := registryapi.NewServer(registrytest.HostedConfig().Config,
-			registrytest.NewHostedHandler(t, registrytest.HostedConfig(), f), registrytest.DiscardLogger())
-		done := make(chan error)
-		go func() { done <- server.Serve(p) }()
-
-		transport := &http.Transport{DialContext: func(context.Context, string, string) (net.Conn, error) {
-			return p.Dial(), nil
-		}}
-		test(t, &pipeClient{t, &http.Client{Transport: transport}}, f)
-
-		time.Sleep(time.Hour) // let goroutines that are still sending request bodies exit
-		transport.CloseIdleConnections()
-		if err := server.Close(); err != nil {
-			t.Errorf("Close: %v", err)
-		}
-		if err := <-done; !errors.Is(err, http.ErrServerClosed) {
-			t.Errorf("Serve() = %v; want ErrServerClosed", err)
-		}
+		servePipes(t, registrytest.NewHostedHandler(t, registrytest.HostedConfig(), f), func(c *pipeClient) {
+			test(t, c, f)
+		})
 	})
+}
+
+// servePipes serves handler over in-memory pipes while test runs. It must be called in a synctest bubble.
+func servePipes(t *testing.T, handler http.Handler, test func(c *pipeClient)) {
+	p := registrytest.NewPipes()
+	server := registryapi.NewServer(registrytest.HostedConfig().Config, handler, registrytest.DiscardLogger())
+	done := make(chan error)
+	go func() { done <- server.Serve(p) }()
+
+	transport := &http.Transport{DialContext: func(context.Context, string, string) (net.Conn, error) {
+		return p.Dial(), nil
+	}}
+	test(&pipeClient{t, &http.Client{Transport: transport}})
+
+	time.Sleep(time.Hour) // let goroutines that are still sending request bodies exit
+	transport.CloseIdleConnections()
+	if err := server.Close(); err != nil {
+		t.Errorf("Close: %v", err)
+	}
+	if err := <-done; !errors.Is(err, http.ErrServerClosed) {
+		t.Errorf("Serve() = %v; want ErrServerClosed", err)
+	}
 }
 
 type pipeClient struct {
