@@ -158,6 +158,29 @@ func TestPreconnectIsRateLimited(t *testing.T) {
 	})
 }
 
+// net/http replays a request that fails on an early connection, so early connections for retries would double the
+// requests to a failing CDN (P17).
+func TestPreconnectSkipsRetries(t *testing.T) {
+	withDistantRegistry(t, func(t *testing.T, r *distantRegistry) {
+		c := r.client()
+		r.downloadAndIdle(c)
+
+		// The early connection becomes idle only if it is ready before the registry redirects.
+		r.handle(registryHost, func(w http.ResponseWriter, q *http.Request) {
+			time.Sleep(2 * roundTripTime)
+			serveRegistry(w, q)
+		})
+		r.handle(cdnHost, func(http.ResponseWriter, *http.Request) { panic(http.ErrAbortHandler) })
+		if err := read(t.Context(), c, repo, digestOf(nil)); err == nil {
+			t.Fatal("download succeeded while the CDN resets every connection; want an error")
+		}
+
+		if got := r.count("request " + cdnHost); got != 5 {
+			t.Errorf("download sent %d requests to the CDN; want 5: the first attempt, its replay and 3 retries", got)
+		}
+	})
+}
+
 func TestPreconnectDoesNotRepeatRequestAfterIdlePeriod(t *testing.T) {
 	withDistantRegistry(t, func(t *testing.T, r *distantRegistry) {
 		c := r.client()
