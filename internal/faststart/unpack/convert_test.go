@@ -168,7 +168,7 @@ func TestConvertRejectsTooManyEntries(t *testing.T) {
 }
 
 // sparseArchive returns an archive with one file that is a hole of size bytes, in GNU tar's sparse format 1.0.
-func sparseArchive(t *testing.T, size int64) []byte {
+func sparseArchive(t *testing.T, name string, size int64) []byte {
 	t.Helper()
 	sparseMap := make([]byte, 512)
 	copy(sparseMap, fmt.Sprintf("1\n%d\n0\n", size))
@@ -176,6 +176,7 @@ func sparseArchive(t *testing.T, size int64) []byte {
 	records := map[string]string{
 		"GNU_sparse.major":    "1",
 		"GNU_sparse.minor":    "0",
+		"GNU_sparse.name":     name,
 		"GNU_sparse.realsize": fmt.Sprint(size),
 	}
 
@@ -193,10 +194,19 @@ func sparseArchive(t *testing.T, size int64) []byte {
 }
 
 func TestConvertCountsSparseHolesTowardLimit(t *testing.T) {
-	archive := sparseArchive(t, 1<<30)
+	archive := sparseArchive(t, "holes", 1<<30)
 	_, _, err := convert(t.Context(), bytes.NewReader(archive), len(archive))
 	if !errors.Is(err, unpack.ErrRejected) || !strings.Contains(err.Error(), "compressed size") {
 		t.Errorf("Convert() = %v; want ErrRejected for exceeding the compression ratio limit", err)
+	}
+}
+
+// archive/tar rejects NUL bytes in file names, except in the names of sparse files.
+func TestConvertRejectsNULInFileName(t *testing.T) {
+	archive := sparseArchive(t, "a\x00b", 1)
+	_, _, err := convert(t.Context(), bytes.NewReader(archive), len(archive))
+	if !errors.Is(err, unpack.ErrRejected) || !strings.Contains(err.Error(), "NUL byte") {
+		t.Errorf("Convert() = %v; want ErrRejected for the NUL byte", err)
 	}
 }
 
