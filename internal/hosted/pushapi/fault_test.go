@@ -219,8 +219,8 @@ func TestUploadTakeoverInterruptsWriter(t *testing.T) {
 	})
 }
 
-// A takeover interrupts the previous request by expiring its read deadline. If that request's body is already complete,
-// net/http mistakes the expiry for a disconnect, and cancels all later requests on the connection.
+// A takeover interrupts the previous request by expiring its read deadline. Once that request's body is complete,
+// net/http treats an expired deadline as a disconnect. This must not cancel the client's later requests.
 func TestUploadTakeoverDoesNotCancelLaterRequests(t *testing.T) {
 	for _, tt := range []struct {
 		name       string
@@ -232,12 +232,7 @@ func TestUploadTakeoverDoesNotCancelLaterRequests(t *testing.T) {
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				f := registrytest.NewHosted(t, nil)
-				cfg := registrytest.HostedConfig()
-				store := slowCommit{registrytest.HostedLists{Hosted: f}, 2 * time.Second}
-				cfg.Hosting = pushapi.New(cfg.Config, store, cfg.Access, nil, "s1")
-				registry := registrytest.NewHandler(t, cfg.Config, f, nil)
-
+				registry := newSlowCommitHandler(t, 2*time.Second)
 				handler := http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 					if err := r.Context().Err(); err != nil {
 						t.Errorf("%s request began with the context error %q; want none", r.Method, err)
@@ -251,6 +246,8 @@ func TestUploadTakeoverDoesNotCancelLaterRequests(t *testing.T) {
 
 				servePipes(t, handler, func(c *pipeClient) {
 					location := c.do("POST", "/v2/farm.internal/a/blobs/uploads/", nil).Header.Get("Location")
+
+					// Take over the upload from a second connection while the PUT request is in progress.
 					other := &pipeClient{t, &http.Client{Transport: c.Transport.(*http.Transport).Clone()}}
 					defer other.CloseIdleConnections()
 					var takeover sync.WaitGroup
@@ -495,15 +492,19 @@ func (u slowUpload) Commit(ctx context.Context, d oci.Digest) error {
 	}
 }
 
+// newSlowCommitHandler returns a registry handler that waits for delay before it commits an upload.
+func newSlowCommitHandler(t *testing.T, delay time.Duration) http.Handler {
+	f := registrytest.NewHosted(t, nil)
+	cfg := registrytest.HostedConfig()
+	cfg.Hosting = pushapi.New(cfg.Config, slowCommit{registrytest.HostedLists{Hosted: f}, delay}, cfg.Access, nil, "s1")
+	return registrytest.NewHandler(t, cfg.Config, f, nil)
+}
+
 // Committing an upload may take many minutes, but it eventually times out.
 func TestUploadCommitTimeout(t *testing.T) {
 	for delay, want := range map[time.Duration]int{40 * time.Minute: 201, 2 * time.Hour: 503} {
 		synctest.Test(t, func(t *testing.T) {
-			f := registrytest.NewHosted(t, nil)
-			cfg := registrytest.HostedConfig()
-			cfg.Hosting = pushapi.New(cfg.Config, slowCommit{registrytest.HostedLists{Hosted: f}, delay}, cfg.Access,
-				nil, "s1")
-			handler := registrytest.NewHandler(t, cfg.Config, f, nil)
+			handler := newSlowCommitHandler(t, delay)
 
 			p := registrytest.NewPipes()
 			server := registryapi.NewServer(registrytest.HostedConfig().Config, handler, registrytest.DiscardLogger())
