@@ -17,6 +17,11 @@ func TestOnlyFlagSelectsBenchmarks(t *testing.T) {
 	if got, want := len(options{}.chosen()), len(figures())-1; got != want {
 		t.Errorf("%d benchmarks were selected without -only; want %d, all except scale", got, want)
 	}
+	for _, benchmark := range (options{}).chosen() {
+		if benchmark.name == "scale" {
+			t.Error("scale was selected without -only; want it excluded")
+		}
+	}
 }
 
 func TestRunRejectsInvalidArguments(t *testing.T) {
