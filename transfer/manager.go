@@ -134,7 +134,7 @@ func (w BlobRequest) passesThrough() bool { return !w.Prefetch && w.node == "" }
 // the Handle; the fetch continues for timing.Linger after the last Handle is closed.
 //
 // Get returns ErrStopped if the Manager is not running, and blobstore.ErrNotStored for a prefetch
-// (BlobRequest.Prefetch) if the disk is persistently hung or recently rejected the blob.
+// (BlobRequest.Prefetch) if the disk is persistently hung or has recently rejected the blob.
 func (mgr *Manager) Get(w BlobRequest) (*Handle, error) {
 	s, err := mgr.swarm(w)
 	if errors.Is(err, blobstore.ErrNotStored) && w.passesThrough() {
@@ -196,7 +196,7 @@ func (mgr *Manager) startSwarm(w BlobRequest) (*blobSwarm, error) {
 	return s, nil
 }
 
-// checkStorable returns blobstore.ErrNotStored if the disk is persistently hung or recently rejected the blob.
+// checkStorable returns blobstore.ErrNotStored if the disk is persistently hung or has recently rejected the blob.
 func (mgr *Manager) checkStorable(d oci.Digest) error {
 	if mgr.store.IsPersistentlyHung() {
 		return errDiskHung

@@ -158,8 +158,8 @@ func TestPreconnectIsRateLimited(t *testing.T) {
 	})
 }
 
-// net/http replays a request that fails on an early connection, so early connections for retries would double the
-// requests to a failing CDN (P17).
+// net/http replays a request that fails on an early connection. Retries must not open early connections, or a failing
+// CDN would receive each retry twice (P17).
 func TestPreconnectSkipsRetries(t *testing.T) {
 	withDistantRegistry(t, func(t *testing.T, r *distantRegistry) {
 		c := r.client()
