@@ -1457,8 +1457,6 @@ components:
       type: object
     imageapi.Image:
       properties:
-        bearer:
-          type: boolean
         bytes:
           type: integer
         hosts:

@@ -73,8 +73,6 @@ type Config struct {
 	Rollout    rollout.Config
 
 	Egress Egress // whether the node may contact the upstreams. Default EgressYes
-	// MirrorAuth has an effect only if the default upstream has an AuthRealm. Default MirrorAuthOff.
-	MirrorAuth MirrorAuth
 	// AnonymousWrites allows unauthenticated pushes while the farm has no users. Without it, such pushes are allowed
 	// only until the node receives or issues a join token. Default false.
 	AnonymousWrites bool
@@ -143,7 +141,6 @@ func Default(dir string) Config {
 		Catalog:     catalog.Default(),
 		Rollout:     rollout.Default(),
 		Egress:      EgressYes,
-		MirrorAuth:  MirrorAuthOff,
 		StopGrace:   20 * time.Second,
 	}
 }

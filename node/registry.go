@@ -166,9 +166,7 @@ func (n *Node) openRegistry(ctx context.Context) error {
 	if n.cfg.Egress != EgressNo && n.cfg.Tracker.UpstreamFallback {
 		n.cfg.Registry.BlobLocation = n.mirror.BlobLocation
 	}
-	n.cfg.Registry.BaseChallenge = n.baseChallenge
 	n.cfg.Registry.Pulls = n.pulls
-	n.cfg.Registry.DefaultUpstreamTokens = n.cfg.MirrorAuth == MirrorAuthBearer
 
 	handler, err := registryapi.New(n.cfg.Registry, n.mirror, n.log, n.metrics)
 	if err != nil {

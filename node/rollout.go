@@ -21,7 +21,6 @@ func (n *Node) attachRollout() {
 	cfg.DownloadLimit = n.cfg.Peers.Download
 	cfg.Registry = pullAddress(n.cfg.Registry.Listen)
 	cfg.MaxKept = n.cfg.Store.MaxHosted
-	cfg.Bearer = n.cfg.MirrorAuth == MirrorAuthBearer
 
 	n.pins = rollout.NewPins(*cfg, rollout.PinsDeps{
 		Store:   n.store,

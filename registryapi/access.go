@@ -89,26 +89,6 @@ func (h *Handler) withCaller(r *http.Request) (*http.Request, error) {
 	return r.WithContext(mirror.WithRequest(r.Context(), c)), nil
 }
 
-// mayUseCredential reports whether the client's credential may be used for q.Repo. Once Podman has obtained a token for
-// the default upstream from the /v2/ challenge, it sends that token with every request. This check keeps the token from
-// leaking to other upstreams.
-func (h *Handler) mayUseCredential(r *http.Request, q wire.Request) bool {
-	if !h.cfg.DefaultUpstreamTokens {
-		return true
-	}
-	switch q.Repo.Upstream {
-	case "", h.cfg.Names.Default, h.cfg.Names.HostedPrefix:
-		return true
-	}
-	return q.Query.NS != "" && !h.isSelf(r, q.Query.NS)
-}
-
-func withoutCredential(r *http.Request) *http.Request {
-	caller := auth.CallerOf(r.Context())
-	caller.Authorization = ""
-	return r.WithContext(auth.WithCaller(r.Context(), caller))
-}
-
 // overLoopback reports whether r was received on a loopback address.
 func overLoopback(r *http.Request) bool {
 	local, ok := r.Context().Value(http.LocalAddrContextKey).(*net.TCPAddr)
@@ -147,24 +127,20 @@ func (h *Handler) authorizationError(r *http.Request, err error) error {
 // login authenticates a request for /v2/ and returns an error if the client must log in. Requests to the farm's host
 // name require valid credentials if the farm has users.
 //
-// Other requests may come from dockerd using this node as a mirror. They get only the optional Bearer challenge from
-// Config.BaseChallenge, because dockerd would answer a Basic challenge with the user's Docker Hub password.
+// Other requests are never challenged, because they may come from an engine that uses this node as a mirror. Docker
+// would answer a Basic challenge with the user's Docker Hub password. After a Bearer challenge, Docker, Podman and
+// CRI-O would send that password to the token service without verifying its certificate, because they treat the mirror
+// as insecure.
 func (h *Handler) login(r *http.Request) error {
 	c := auth.CallerOf(r.Context())
-	if c.UsesFarmName {
-		ctx, cancel := h.withFirstByteTimeout(r)
-		defer cancel()
-		if err := h.cfg.Hosting.Login(ctx, c); err != nil {
-			return wire.ContextError(ctx, err)
-		}
+	if !c.UsesFarmName {
 		return nil
 	}
 
-	if h.cfg.BaseChallenge == nil || c.Authorization != "" {
-		return nil
-	}
-	if challenge := h.cfg.BaseChallenge(r); challenge != "" {
-		return &auth.UnauthorizedError{Challenge: challenge}
+	ctx, cancel := h.withFirstByteTimeout(r)
+	defer cancel()
+	if err := h.cfg.Hosting.Login(ctx, c); err != nil {
+		return wire.ContextError(ctx, err)
 	}
 	return nil
 }

@@ -286,46 +286,33 @@ func TestAuthRequiredAtFarmHostname(t *testing.T) {
 	}
 }
 
-// When an anonymous client requests /v2/, the mirror forwards the upstream's WWW-Authenticate challenge, unless the
-// challenge offers Basic authentication.
-func TestChallengeFromUpstreamIsSentOnBaseEndpoint(t *testing.T) {
-	const challenge = `Bearer realm="https://auth.docker.io/token",service="registry.docker.io"`
-	upstreamChallenge := challenge
-	cfg := withUsers(t)
-	cfg.BaseChallenge = func(*http.Request) string { return upstreamChallenge }
-	server := registrytest.ServeHosted(t, cfg, registrytest.NewHosted(t, nil))
+// A challenge for /v2/ would make engines send the user's Docker Hub password over an unverified connection (P6).
+func TestChallengeOmittedOnBaseEndpointOfMirror(t *testing.T) {
+	server := registrytest.ServeHosted(t, withUsers(t), registrytest.NewHosted(t, nil))
 
 	for _, method := range []string{"GET", "HEAD"} {
 		a := registrytest.Send(t, server, "localhost:5000", method, "/v2/", nil)
-		if a.Status != http.StatusUnauthorized || a.Header.Get("WWW-Authenticate") != challenge {
-			t.Errorf("%s /v2/ = %d with challenge %q; want 401 with the upstream's challenge",
-				method, a.Status, a.Header.Get("WWW-Authenticate"))
+		if challenge := a.Header.Get("WWW-Authenticate"); a.Status != http.StatusOK || challenge != "" {
+			t.Errorf("%s /v2/ = %d with challenge %q; want 200 without a challenge", method, a.Status, challenge)
 		}
-		a = registrytest.Send(t, server, "localhost:5000", method, "/v2/", nil, "Authorization", "Bearer whatever")
-		if a.Status != http.StatusOK {
-			t.Errorf("%s /v2/ with a token = %d; want 200", method, a.Status)
-		}
-	}
-
-	if a := registrytest.Send(t, server, "localhost:5000", "GET", "/livez", nil); a.Status != http.StatusOK {
-		t.Errorf("GET /livez without credentials = %d; want 200", a.Status)
 	}
 
 	a := registrytest.Send(t, server, "farm.internal", "GET", "/v2/", nil)
 	if !strings.HasPrefix(a.Header.Get("WWW-Authenticate"), "Basic") {
 		t.Errorf("GET /v2/ at farm.internal returned challenge %q; want Basic", a.Header.Get("WWW-Authenticate"))
 	}
+}
 
-	for _, upstreamChallenge = range []string{`Basic realm="x"`, "basic", `Bearer realm="a", Basic realm="x"`} {
-		a := registrytest.Send(t, server, "localhost:5000", "GET", "/v2/", nil)
-		if a.Header.Get("WWW-Authenticate") != "" {
-			t.Errorf("upstream challenge %q was forwarded; want no challenge", upstreamChallenge)
+// The mirror forwards an upstream's challenge only if it does not offer Basic authentication.
+func TestChallengeFromUpstreamMustNotOfferBasic(t *testing.T) {
+	for _, challenge := range []string{`Basic realm="x"`, "basic", `Bearer realm="a", Basic realm="x"`} {
+		registry := &authRecorder{Memory: registrytest.NewMemory(), err: &auth.UnauthorizedError{Challenge: challenge}}
+
+		got := send(t, serve(t, registrytest.Config(), registry), "GET", "/v2/team/app/manifests/1")
+		if header := got.Header.Get("WWW-Authenticate"); got.Status != http.StatusUnauthorized || header != "" {
+			t.Errorf("upstream challenge %q: got %d with challenge %q; want 401 without a challenge",
+				challenge, got.Status, header)
 		}
-	}
-
-	upstreamChallenge = ""
-	if a := registrytest.Send(t, server, "localhost:5000", "GET", "/v2/", nil); a.Status != http.StatusOK {
-		t.Errorf("GET /v2/ without an upstream challenge = %d; want 200", a.Status)
 	}
 }
 
@@ -334,7 +321,6 @@ func TestChallengeFromUpstreamIsSentOnBaseEndpoint(t *testing.T) {
 func TestChallengeUsesBasicOnlyAtFarmHostname(t *testing.T) {
 	cfg := withUsers(t)
 	cfg.Hosts = []string{"registry.example"}
-	cfg.BaseChallenge = func(*http.Request) string { return `Basic realm="x"` }
 	f := registrytest.NewHosted(t, nil)
 	f.Fault = func(context.Context) error { return &auth.UnauthorizedError{Challenge: `Basic realm="hub"`} }
 	server := registrytest.ServeHosted(t, cfg, f)
@@ -567,7 +553,6 @@ func TestChallengeOmittedForDockerWithContainerdStore(t *testing.T) {
 		containerdStore = "docker/29.8.1 go/go1.26 os/linux containerd-client/2.2.0 storage-driver/overlayfs"
 	)
 	cfg := registrytest.Config()
-	cfg.BaseChallenge = func(*http.Request) string { return challenge }
 	registry := &authRecorder{Memory: registrytest.NewMemory(), err: &auth.UnauthorizedError{Challenge: challenge}}
 	server := serve(t, cfg, registry)
 
@@ -575,7 +560,6 @@ func TestChallengeOmittedForDockerWithContainerdStore(t *testing.T) {
 		{containerdStore, "/v2/team/app/manifests/1?ns=docker.io", ""},
 		{containerdStore, "/v2/team/app/manifests/1?ns=registry-1.docker.io", ""},
 		{containerdStore, "/v2/team/app/manifests/1", challenge},
-		{containerdStore, "/v2/?ns=docker.io", challenge},
 		{classicStore, "/v2/team/app/manifests/1?ns=docker.io", challenge},
 		{"containerd/2.4.2", "/v2/team/app/manifests/1?ns=docker.io", challenge},
 		{"other/1 containerd-client/2.2.0", "/v2/team/app/manifests/1?ns=docker.io", challenge},

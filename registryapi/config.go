@@ -5,7 +5,6 @@ import (
 	"crypto/tls"
 	"errors"
 	"fmt"
-	"net/http"
 	"time"
 
 	"github.com/pullonce/pullonce/internal/auth"
@@ -53,13 +52,6 @@ type Config struct {
 	Pulls Recorder
 	// Hosting serves the repositories under Names.HostedPrefix. If it is nil, pushes are rejected.
 	Hosting Hosting
-	// BaseChallenge, if non-nil, returns the Bearer challenge for an unauthenticated request to /v2/, or "" to send
-	// none. The challenge directs clients to the upstream's token service. It is not used for requests to the farm's
-	// host name.
-	BaseChallenge func(*http.Request) string
-	// DefaultUpstreamTokens indicates that clients may answer BaseChallenge with tokens for the default upstream. If it
-	// is set, credentials are forwarded to other upstreams only for requests with an ns query parameter.
-	DefaultUpstreamTokens bool
 	// Grants authorizes pulls initiated by this node. It may be nil.
 	Grants Grants
 	// OnLocalCredentials, if non-nil, is called after a client on this host uses a credential or grant to read a

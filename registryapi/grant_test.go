@@ -26,7 +26,6 @@ func TestEngineGrantAllowsOnlyLocalReads(t *testing.T) {
 	cfg.Grants = p2pengineapi.Grants(func(presented string, repo oci.Repository) bool {
 		return presented == secret && repo.Path == "team/app"
 	})
-	cfg.BaseChallenge = func(*http.Request) string { return `Bearer realm="https://auth.example/token"` }
 	f := registrytest.NewHosted(t, nil)
 	server := registrytest.ServeHosted(t, cfg, f)
 

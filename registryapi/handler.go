@@ -155,10 +155,6 @@ func (h *Handler) serve(w *response, r *http.Request) error {
 	// Don't challenge clients that never send credentials. HEAD is an exception, because without a challenge Docker
 	// would report a misspelled image name as a 401 from this node.
 	w.noChallenge = h.withholdsCredentials(r, q) && r.Method != http.MethodHead
-	if !h.mayUseCredential(r, q) {
-		r = withoutCredential(r)
-		w.noChallenge = true // don't ask for credentials that would be discarded
-	}
 
 	if isRelayed(r) && (!h.isHosted(q.Repo) || !q.IsPartOfPush(r.Method)) {
 		return wire.NewError(http.StatusForbidden, wire.CodeDenied,

@@ -9,27 +9,15 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-func TestPrivateImageWarningSuggestsRelevantFixes(t *testing.T) {
-	imageAt := func(upstream string) oci.Image {
-		return oci.Image{Repository: oci.Repository{Upstream: upstream, Path: "team/app"}, Tag: "1"}
-	}
-	for _, c := range []struct {
-		image         imageapi.Image
-		proxy, bearer bool
-	}{
-		{imageapi.Image{Name: imageAt("docker.io")}, false, false},
-		{imageapi.Image{Name: imageAt("docker.io"), Private: true, Bearer: true}, false, false},
-		{imageapi.Image{Name: imageAt("docker.io"), Private: true}, true, true},
-		{imageapi.Image{Name: imageAt("ghcr.io"), Private: true}, true, false},
-	} {
-		a := &app{stdout: io.Discard}
-		got := a.privateWarnings(imageapi.Result{Images: []imageapi.Image{c.image}})
-		got = strings.Join(strings.Fields(got), " ")
+func TestPrivateImageWarningSuggestsProxy(t *testing.T) {
+	name := oci.Image{Repository: oci.Repository{Upstream: "docker.io", Path: "team/app"}, Tag: "1"}
+	a := &app{stdout: io.Discard}
 
-		proxy, bearer := strings.Contains(got, "setup docker --proxy"), strings.Contains(got, "mirror_auth: bearer")
-		if proxy != c.proxy || bearer != c.bearer {
-			t.Errorf("warning for image %+v = %q; want proxy mode suggested = %t and bearer auth suggested = %t",
-				c.image, got, c.proxy, c.bearer)
+	for _, private := range []bool{false, true} {
+		got := a.privateWarnings(imageapi.Result{Images: []imageapi.Image{{Name: name, Private: private}}})
+		got = strings.Join(strings.Fields(got), " ")
+		if strings.Contains(got, "setup docker --proxy") != private {
+			t.Errorf("warning for an image with Private=%t is %q; want proxy suggested = %[1]t", private, got)
 		}
 	}
 }

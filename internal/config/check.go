@@ -171,8 +171,7 @@ func overlap(a, b netip.Addr) bool {
 	return false
 }
 
-// checkUpstreams validates each upstream's credentials and TLS files. It also verifies that the default upstream exists
-// and, if mirror_auth requires it, has an auth_realm.
+// checkUpstreams validates each upstream's credentials and TLS files. It also verifies that the default upstream exists.
 func (l *loader) checkUpstreams() {
 	n := l.settings.Node
 	upstreams := l.settings.upstreams
@@ -180,10 +179,6 @@ func (l *loader) checkUpstreams() {
 	defaultUpstream := n.Registry.Names.Default
 	if upstreams[defaultUpstream] == nil {
 		l.reportf("default_upstream", "%s is not a configured upstream: add it to the `upstreams` section",
-			defaultUpstream)
-	} else if n.MirrorAuth == node.MirrorAuthBearer && upstreams[defaultUpstream].Client.AuthRealm == "" {
-		l.reportf("mirror_auth",
-			"upstreams.%s.auth_realm is missing: set it to the token service that clients should use",
 			defaultUpstream)
 	}
 

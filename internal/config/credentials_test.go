@@ -149,32 +149,21 @@ func TestLoadAcceptsBoolOrPatternsForSharedSetting(t *testing.T) {
 	}
 }
 
-// Setting mirror_auth to bearer requires the default upstream to have a token service (auth_realm).
-func TestLoadValidatesMirrorAuth(t *testing.T) {
-	for text, want := range map[string]string{"off": "off", "bearer": "bearer", "false": "off"} {
-		if got := load(t, config.Sources{File: file(t, "mirror_auth: "+text)}).Node.MirrorAuth; string(got) != want {
-			t.Errorf("Load(mirror_auth: %s): MirrorAuth = %v; want %v", text, got, want)
-		}
+// The former key mirror_auth made engines send passwords over unverified connections, so it must not be accepted.
+func TestLoadRejectsMirrorAuth(t *testing.T) {
+	_, err := config.Load(config.Sources{File: file(t, "mirror_auth: bearer")})
+	if err == nil || !strings.Contains(err.Error(), "unknown key") {
+		t.Errorf("Load(mirror_auth: bearer) = %v; want an error about an unknown key", err)
 	}
+}
 
-	base := "default_upstream: registry.test\nmirror_auth: bearer\n" +
-		"upstreams: {registry.test: {url: 'https://registry.test'"
-	_, err := config.Load(config.Sources{File: file(t, base+"}}")})
-	if err == nil || !strings.Contains(err.Error(), "mirror_auth: upstreams.registry.test.auth_realm is missing") {
-		t.Errorf("Load without auth_realm = %v; want an error about the missing key", err)
-	}
-
-	c := load(t, config.Sources{File: file(t, base+", auth_realm: 'https://auth.test/token', auth_service: s}}")})
+func TestLoadValidatesTokenService(t *testing.T) {
+	c := load(t, config.Sources{
+		File: file(t, "upstreams: {registry.test: {auth_realm: 'https://auth.test/token', auth_service: s}}"),
+	})
 	u := c.Node.Mirror.Upstreams["registry.test"]
 	if u.Client.AuthRealm != "https://auth.test/token" || u.Client.AuthService != "s" {
 		t.Errorf("Upstreams[registry.test] = %+v; want the configured auth_realm and auth_service", u)
-	}
-
-	for text, want := range map[string]string{"basic": "bearer or off", "on": "bearer or off", "auto": "--proxy"} {
-		_, err := config.Load(config.Sources{File: file(t, "mirror_auth: "+text)})
-		if err == nil || !strings.Contains(err.Error(), want) {
-			t.Errorf("Load(mirror_auth: %s) = %v; want an error containing %q", text, err, want)
-		}
 	}
 
 	// If docker.io has a custom URL, it must not default to Docker Hub's token service.
@@ -183,7 +172,7 @@ func TestLoadValidatesMirrorAuth(t *testing.T) {
 		t.Errorf("AuthRealm for docker.io with a custom URL = %q; want no realm or service", u.Client.AuthRealm)
 	}
 
-	_, err = config.Load(config.Sources{
+	_, err := config.Load(config.Sources{
 		File: file(t, "upstreams: {ghcr.io: {auth_realm: 'https://ann:hunter2@auth.test/'}}"),
 	})
 	if err == nil || strings.Contains(err.Error(), "hunter2") {

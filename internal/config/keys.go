@@ -411,14 +411,6 @@ func (s *settings) keys() []Key { //nolint:funlen // a table
 				"prefetches any small layers (up to 256 KiB) among the next 16 layers. It also prefetches up to " +
 				"seven larger layers, unless the upstream or the network is slow.",
 		},
-		{
-			Path:  "mirror_auth",
-			field: single(&n.MirrorAuth, "bearer or off", mirrorAuth),
-			Help: mayChange +
-				"If set to `bearer`, the node asks all clients to authenticate with a token issued by the default " +
-				"upstream. This lets Docker's classic image store pull that upstream's private images through " +
-				"the farm. See [Bearer authentication](#bearer-authentication).",
-		},
 
 		{
 			Path:  "log.level",

@@ -17,7 +17,6 @@ import (
 
 	"github.com/pullonce/pullonce/internal/farm/gossip"
 	"github.com/pullonce/pullonce/internal/oci"
-	"github.com/pullonce/pullonce/node"
 )
 
 // A parser parses a single value. Its errors describe the accepted values.
@@ -375,14 +374,6 @@ func realmURL(text string) (string, error) {
 
 // upstreamName validates the name of an upstream and returns it unchanged.
 func upstreamName(text string) (string, error) { return text, oci.CheckUpstream(text) }
-
-func mirrorAuth(text string) (node.MirrorAuth, error) {
-	if text == "auto" {
-		return "", errors.New(
-			`"auto" is not supported: remove it and run p2pctl setup docker --proxy, or set this key to "bearer"`)
-	}
-	return oneOf(node.MirrorAuthBearer, node.MirrorAuthOff)(text)
-}
 
 // maxPrefix is the maximum length of hosted.prefix. A full repository name is limited to 255 bytes.
 const maxPrefix = 64

@@ -131,9 +131,6 @@ type Image struct {
 	// Private indicates that clients need upstream credentials to pull the image. Only commands that change the farm,
 	// such as SetPin, set this field.
 	Private bool `json:"private,omitempty"`
-	// Bearer indicates that the node requires every client to present a token issued by the image's upstream
-	// (mirror_auth: bearer). It is set by the same commands as Private.
-	Bearer bool `json:"bearer,omitempty"`
 	// Bytes is the total size of the image's manifests, configs and layers. For a cached image, it is the largest size
 	// reported by a host, and may not cover every platform.
 	Bytes int64 `json:"bytes,omitempty"`

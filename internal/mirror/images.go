@@ -72,6 +72,18 @@ func (c Images) WasOpen(ctx context.Context, repo oci.Repository, d oci.Digest) 
 	return isOpen
 }
 
+// NeedsCredentials reports whether a client needs upstream credentials to read the image's manifest. Public, shared and
+// imported images need none. It does not contact the upstream.
+func (c Images) NeedsCredentials(ctx context.Context, image oci.Image) bool {
+	m := c.m
+	repo := image.Repository
+	k := digestKey(repo, image.Digest)
+	if m.cfg.IsHosted(repo) || m.upstreams.wasOpen(k) {
+		return false
+	}
+	return m.backendFor(ctx, k).repository() == repo
+}
+
 // Current queries the upstream or the catalog for the current digest of a tag. It ignores pins, and leaves the tag
 // cache unchanged. It returns oci.ErrDenied when the farm's own credential cannot read the tag.
 func (c Images) Current(ctx context.Context, repo oci.Repository, tag string) (oci.Digest, error) {

@@ -32,8 +32,6 @@ type Config struct {
 	// local node.
 	Names    oci.Names
 	Registry string
-	// Bearer indicates that the node asks all clients to authenticate with a bearer token from the default upstream.
-	Bearer bool
 	// Platform is this host's platform, as "os/architecture[/variant]". Default: Linux on this program's architecture.
 	Platform string
 	// Copies is the number of servers that store the layers of each image that is pinned or used by a container.

@@ -276,7 +276,6 @@ func (o *Operator) publish(ctx context.Context, q change) (imageapi.Result, erro
 	out.Engines = engines(synced)
 	for i, image := range out.Images {
 		out.Images[i].Private = o.deps.Images.NeedsCredentials(ctx, image.Name)
-		out.Images[i].Bearer = o.cfg.Bearer && image.Name.Repository.Upstream == o.cfg.Names.Default
 	}
 
 	return out, nil

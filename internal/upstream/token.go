@@ -110,32 +110,6 @@ func (a *authorizer) preconnectRealm(ctx context.Context) {
 	}
 }
 
-// TokenServiceResponds reports whether the service at Config.AuthRealm currently responds to an anonymous token
-// request.
-func (c *Client) TokenServiceResponds(ctx context.Context) bool {
-	req, err := c.tokenRequest(challenge{scheme: schemeBearer, realm: c.cfg.AuthRealm, service: c.cfg.AuthService},
-		Credentials{})
-	if err != nil {
-		return false
-	}
-
-	for range 2 { // tolerate a single broken connection
-		resp, err := c.authorizer("").roundTrip(ctx, req) //nolint:bodyclose // readTokenResponse closes it
-		if err != nil {
-			continue
-		}
-
-		// A rejection also counts as a response, because some healthy services reject requests that lack credentials or
-		// a scope.
-		_, _, err = readTokenResponse(resp)
-		if err == nil || isDenial(err) || resp.StatusCode == http.StatusBadRequest {
-			return true
-		}
-	}
-
-	return false
-}
-
 // readTokenResponse reads and closes a token service's response. It maps 404 to oci.ErrUnavailable, because here that
 // status does not mean that content is missing.
 func readTokenResponse(resp *http.Response) (token string, ttl time.Duration, err error) {

@@ -27,18 +27,16 @@ import (
 //   - ctr --user (containerd 1.6) does not request /v2/. It sends HEAD manifests/TAG?ns= without credentials, gets 401,
 //     fetches a token with the password, and retries. It uses the same credentials for every host, including mirrors.
 //     If the token is rejected five times, it moves on to the next host.
-//   - podman 4.3 and skopeo 1.9 with --authfile request /v2/ first. After a 200 response, they never authenticate to
-//     the node, so they pull private images directly from docker.io. After a 401 response, they fetch a token with the
-//     credentials stored for 127.0.0.1:5000 and use it for all requests. Users must log in to both registries. podman
-//     makes four attempts within 3 seconds.
+//   - podman 4.3 and skopeo 1.9 with --authfile request /v2/ first. After the node's 200 response, they never
+//     authenticate to it, so they pull private images directly from docker.io.
 //   - skopeo --src-creds sends the credentials only to the registry in the image name, never to a mirror.
-//   - crane 0.22 requests /v2/ first. After a 200 response, it sends the password with each request, over loopback.
-//     After a 401 response, it fetches and sends a token. It uses the credentials stored for 127.0.0.1:5000.
+//   - crane 0.22 requests /v2/ first. After the node's 200 response, it sends the password that is stored for
+//     127.0.0.1:5000 with each request, over loopback.
 //   - oras-go 2.6 does not request /v2/. After a 401 response, it fetches a token with the credentials stored for
 //     127.0.0.1:5000 and retries.
 //
-// By default, therefore, ctr, crane and oras pull private images through the farm, while podman, skopeo and dockerd
-// pull them from Docker Hub. With mirror_auth set to bearer, all of these clients can pull them through the farm.
+// Therefore, ctr, crane and oras pull private images through the farm, while podman, skopeo and dockerd pull them from
+// Docker Hub.
 
 // A privateClient pulls images with a user's credentials.
 type privateClient struct {
@@ -51,9 +49,8 @@ type privateClient struct {
 	sendsPassword bool
 }
 
-// privateClients returns the clients on h. bearer indicates that the node responds to /v2/ with an authentication
-// challenge, which changes the behaviour of some clients.
-func (f *privateFarm) privateClients(t *testing.T, h *netfarm.Host, bearer bool) []privateClient {
+// privateClients returns the clients on h.
+func (f *privateFarm) privateClients(t *testing.T, h *netfarm.Host) []privateClient {
 	t.Helper()
 	daemon, err := h.StartContainerd(f.ctx)
 	if err != nil {
@@ -74,7 +71,6 @@ func (f *privateFarm) privateClients(t *testing.T, h *netfarm.Host, bearer bool)
 		},
 		{
 			name:     "podman",
-			usesFarm: bearer,
 			pull: func(ctx context.Context, who netfarm.Credentials, image string) (string, error) {
 				return podmanPull(ctx, h, podman, who, image, "127.0.0.1:5000", "docker.io")
 			},
@@ -87,7 +83,6 @@ func (f *privateFarm) privateClients(t *testing.T, h *netfarm.Host, bearer bool)
 		},
 		{
 			name:     "skopeo",
-			usesFarm: bearer,
 			pull: func(ctx context.Context, who netfarm.Credentials, image string) (string, error) {
 				logins, err := loginFlags(h, who, "127.0.0.1:5000", "docker.io")
 				if err != nil {
@@ -108,7 +103,7 @@ func (f *privateFarm) privateClients(t *testing.T, h *netfarm.Host, bearer bool)
 		{
 			name:          "crane",
 			usesFarm:      true,
-			sendsPassword: !bearer,
+			sendsPassword: true,
 			pull: func(ctx context.Context, who netfarm.Credentials, image string) (string, error) {
 				return f.cranePull(ctx, h, who, image)
 			},

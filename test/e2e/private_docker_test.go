@@ -5,32 +5,21 @@ package e2e
 import (
 	"context"
 	"fmt"
-	"net/http"
 	"slices"
 	"strings"
 	"testing"
 
-	"github.com/pullonce/pullonce/test/hub"
 	"github.com/pullonce/pullonce/test/netfarm"
 	"github.com/pullonce/pullonce/test/process"
 	"github.com/pullonce/pullonce/test/systemtest"
-	"github.com/pullonce/pullonce/test/testsize"
 )
 
 // This comment describes how dockerd 20.10 authenticates to a mirror, based on these tests and its source code.
 //
 // For each pull, dockerd requests /v2/ without credentials from each endpoint: first the mirrors, then Docker Hub. It
-// ignores challenges in any other response. After a 200 response, it never sends an Authorization header to that
-// endpoint. After a Bearer challenge, it fetches a token from the realm, using the user's Docker Hub credentials if
-// available, and sends the token with every request in the pull. If the mirror or the token service fails, dockerd
-// restarts the pull at the next endpoint, so users see Docker Hub's error.
-//
-//   - Without a challenge, the node returns 401 for private images, and dockerd pulls them from Docker Hub with the
-//     user's token.
-//   - After a challenge, dockerd pulls all images from the node with a token, which is anonymous if the user is not
-//     logged in. This includes image names that start with 127.0.0.1:5000. If it cannot get a token, the pull fails.
-//
-// containerd does not request /v2/, so it can pull public images in both cases.
+// ignores challenges in any other response. The node responds with 200, so dockerd never sends it an Authorization
+// header. The node therefore returns 401 for private images, and dockerd restarts the pull at Docker Hub with the
+// user's token. If that fails too, users see Docker Hub's error.
 
 // pullAndRemove returns a function that pulls an image with Docker and then removes it from the engine.
 func pullAndRemove(docker *netfarm.Docker, image string) func(context.Context) error {
@@ -210,146 +199,6 @@ func TestDocker29ReportsSameErrorsWithAndWithoutFarm(t *testing.T) {
 		if want := daemonError(t, c.name+": docker pull without a mirror", directErr); got != want {
 			t.Errorf("%s: docker pull error = %q; want %q (the error without a mirror)", c.name, got, want)
 		}
-	}
-}
-
-// With mirror_auth set to bearer, authorized users pull private images through the farm. The node receives only tokens,
-// never passwords.
-func TestPrivateImageUsesFarmInDockerWithBearerAuth(t *testing.T) {
-	t.Parallel()
-	settings := []authConfig{{bearer: true, credentials: true}}
-	if testsize.Long() {
-		settings = append(settings, authConfig{bearer: true})
-	}
-	for _, p := range settings {
-		t.Run(p.String(), func(t *testing.T) {
-			t.Parallel()
-			f := newPrivateFarm(t, 2, p, "dockerd", "docker")
-			docker := f.dockerds(t, f.hosts)
-			plain := f.withoutMirror(t)
-			asAlice := f.loginAll(t, docker, alice)
-			asBob := f.loginAll(t, append(docker[:2:2], plain), bob)
-			secret := f.addPrivateImage(t, "team/secret", 82)
-			public := f.addImage(t, "library/app", 83)
-			f.checkChallenge(t)
-
-			f.checkDockerDenied(t, docker, asBob[:2], plain, asBob[2])
-			checkDownloadCount(t, f.hub, secret, 0)
-
-			var all traffic
-			for i, d := range asAlice {
-				f.resetTraffic()
-				f.within(t, pullTime, "docker pull of private image as alice", pullAndRemove(d, "team/secret:1"))
-				requests := f.recorders[i].take()
-				if served := requests.forRepo("team/secret").bytesServed(); served < secret.UniqueBytes() {
-					t.Errorf("node %d served %d bytes to alice; want at least %d:\n%s",
-						i+1, served, secret.UniqueBytes(), requests)
-				}
-				all = append(all, requests...)
-			}
-			checkDownloadCount(t, f.hub, secret, 1)
-			f.checkDockerDenied(t, docker, asBob[:2], plain, asBob[2])
-
-			f.resetTraffic()
-			for _, d := range []*netfarm.Docker{docker[0], asAlice[0], asBob[1]} {
-				f.within(t, pullTime, "docker pull of public image", pullAndRemove(d, "app:1"))
-			}
-			checkDownloadCount(t, f.hub, public, 1)
-
-			for _, w := range f.recorders {
-				all = append(all, w.take()...)
-			}
-			if all.countScheme("Basic") > 0 || all.countUser(alice.User) == 0 {
-				t.Errorf("nodes received these requests:\n%s\nwant at least one token for alice and no passwords", all)
-			}
-		})
-	}
-}
-
-// checkChallenge checks that each node's authentication challenge specifies the configured token service.
-func (f *privateFarm) checkChallenge(t *testing.T) {
-	t.Helper()
-	const want = `Bearer realm="` + tokenRealm + `",service="registry.docker.io"`
-	for _, h := range f.hosts {
-		resp, err := h.Client().Get("http://127.0.0.1:5000/v2/")
-		if err != nil {
-			t.Fatal(err)
-		}
-		_ = resp.Body.Close()
-		if got := resp.Header.Get("WWW-Authenticate"); resp.StatusCode != http.StatusUnauthorized || got != want {
-			t.Errorf("GET /v2/ on %s = %d with challenge %s; want 401 with challenge %s",
-				h.Name(), resp.StatusCode, got, want)
-		}
-	}
-}
-
-// With mirror_auth set to bearer, Docker gets the pinned digest of a private tag even after the tag changes on Docker
-// Hub. While the token service is down, Docker can still pull cached public images and hosted images.
-func TestBearerAuthHonorsPinsAndSurvivesTokenOutage(t *testing.T) {
-	t.Parallel()
-	f := newPrivateFarm(t, 2, authConfig{credentials: true, bearer: true}, "dockerd", "docker", "containerd", "ctr")
-	awaitCatalog(t, f.running...)
-	docker := f.dockerds(t, f.hosts[:1])[0]
-	asAlice := f.loginAll(t, []*netfarm.Docker{docker}, alice)[0]
-	daemon, err := f.hosts[0].StartContainerd(f.ctx)
-	if err != nil {
-		t.Fatal(err)
-	}
-
-	pinned := f.addPrivateImage(t, "team/secret", 84)
-	f.addImage(t, "library/app", 85)
-	const pushed = "127.0.0.1:5000/farm.internal/team/app:1"
-	push := func(ctx context.Context) error {
-		if _, err := docker.CLI(ctx, "pull", "app:1"); err != nil {
-			return err
-		}
-		if _, err := docker.CLI(ctx, "tag", "app:1", pushed); err != nil {
-			return err
-		}
-		if _, err := docker.CLI(ctx, "push", pushed); err != nil {
-			return err
-		}
-		_, err := docker.CLI(ctx, "rmi", "app:1", pushed)
-		return err
-	}
-
-	pullPinned := func(ctx context.Context) error {
-		if err := asAlice.Pull(ctx, "team/secret:1"); err != nil {
-			return err
-		}
-		id, err := asAlice.ImageID(ctx, "team/secret:1")
-		return verifyImage(pinned, id, err)
-	}
-
-	if out := f.p2pctl(t, "warm", "--pin", "team/secret:1"); strings.Contains(out, "is private") {
-		t.Errorf("warm --pin printed:\n%s\nwant no warning that the image is private", out)
-	}
-	f.addImage(t, "team/secret", 86)
-	f.within(t, pullTime, "docker pull of pinned tag as alice", pullPinned)
-
-	f.within(t, pullTime, "docker push to the farm", push)
-	f.within(t, pullTime, "docker pull of hosted image", pullAndRemove(docker, pushed))
-
-	for name, fault := range map[string]hub.Fault{
-		"token connection reset":    {Kind: hub.Token, Do: hub.Down},
-		"token service returns 503": {Kind: hub.Token, Do: hub.Status, Status: http.StatusServiceUnavailable},
-		"token service hangs":       {Kind: hub.Token, Do: hub.Hang},
-	} {
-		id := f.hub.MustFault(fault)
-		f.within(t, pullTime, name+": docker pull of cached public image", pullAndRemove(docker, "app:1"))
-		f.within(t, pullTime, name+": docker pull of hosted image", pullAndRemove(docker, pushed))
-		f.within(t, pullTime, name+": ctr pull of cached public image", func(ctx context.Context) error {
-			_, err := ctrPull(ctx, daemon, noAuth, "docker.io/library/app:1")
-			return err
-		})
-		if err := f.hub.ClearFault(id); err != nil {
-			t.Fatal(err)
-		}
-	}
-
-	f.within(t, pullTime, "docker pull of pinned tag as alice after the outage", pullPinned)
-	if requests := f.recorders[0].take(); requests.countScheme("Basic") > 0 {
-		t.Errorf("node received a password; want only tokens:\n%s", requests)
 	}
 }
 

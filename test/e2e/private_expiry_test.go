@@ -22,14 +22,14 @@ import (
 func TestPrivateImageDeniedAfterAccessIsRevoked(t *testing.T) {
 	t.Parallel()
 	for _, p := range []authConfig{
-		{upstream: "auth_ttl: 1s, "}, {upstream: "auth_ttl: 1s, ", credentials: true, bearer: true},
+		{upstream: "auth_ttl: 1s, "}, {upstream: "auth_ttl: 1s, ", credentials: true},
 	} {
 		t.Run(p.String(), func(t *testing.T) {
 			t.Parallel()
 			f := newPrivateFarm(t, 2, p, "containerd", "ctr", "podman", "skopeo")
 			const repo, name = "team/secret", "docker.io/team/secret:1"
 			secret := f.addPrivateImage(t, repo, 90)
-			clients := f.privateClients(t, f.hosts[0], p.bearer)
+			clients := f.privateClients(t, f.hosts[0])
 			pull := func(c privateClient) func(context.Context) error {
 				return func(ctx context.Context) error {
 					got, err := c.pull(ctx, alice, name)

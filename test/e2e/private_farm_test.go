@@ -39,19 +39,14 @@ type privateFarm struct {
 // authConfig holds the authentication settings for the nodes in a privateFarm.
 type authConfig struct {
 	credentials bool   // whether the farm has its own upstream credentials
-	bearer      bool   // whether mirror_auth is set to bearer
 	upstream    string // additional settings for the docker.io upstream, formatted as "key: value, "
 }
 
 func (p authConfig) String() string {
-	text := "default mirror_auth"
-	if p.bearer {
-		text = "mirror_auth bearer"
-	}
 	if p.credentials {
-		return text + " with farm credentials"
+		return "with farm credentials"
 	}
-	return text + " without farm credentials"
+	return "without farm credentials"
 }
 
 // newPrivateFarm starts a farm of n hosts with the authentication settings in p. needs lists the programs that the test
@@ -64,7 +59,6 @@ func newPrivateFarm(t *testing.T, n int, p authConfig, needs ...string) *private
 	}
 
 	upstream := p.upstream + "auth_realm: " + tokenRealm + ", auth_service: registry.docker.io"
-	mirror := ""
 	if p.credentials {
 		file := filepath.Join(w.farm.Dir(), "farm-password")
 		if err := os.WriteFile(file, []byte(farmUser.Password), 0o600); err != nil {
@@ -72,16 +66,12 @@ func newPrivateFarm(t *testing.T, n int, p authConfig, needs ...string) *private
 		}
 		upstream += fmt.Sprintf(", username: %s, password_file: %s", farmUser.User, file)
 	}
-	if p.bearer {
-		mirror = "mirror_auth: bearer\n"
-	}
 
 	f := &privateFarm{world: w, hosts: w.hosts(t, "h", n)}
 	for _, h := range f.hosts {
 		f.recorders = append(f.recorders, w.recorder(t, h))
 	}
-	f.running = w.nodes(t, f.hosts, fmt.Sprintf("%supstreams: {docker.io: {%s}}\n", mirror, upstream),
-		listenBehindRecorder)
+	f.running = w.nodes(t, f.hosts, fmt.Sprintf("upstreams: {docker.io: {%s}}\n", upstream), listenBehindRecorder)
 	return f
 }
 

@@ -17,18 +17,16 @@ import (
 // pull it through the farm on two hosts, it is downloaded from the upstream only once.
 func TestPrivateImageRequiresUpstreamPermission(t *testing.T) {
 	t.Parallel()
-	settings := []authConfig{{credentials: true}, {bearer: true}}
+	settings := []authConfig{{credentials: true}}
 	if testsize.Long() {
-		settings = append(settings, authConfig{}, authConfig{bearer: true, credentials: true})
+		settings = append(settings, authConfig{})
 	}
 
 	for _, p := range settings {
 		t.Run(p.String(), func(t *testing.T) {
 			t.Parallel()
 			f := newPrivateFarm(t, 2, p, "containerd", "ctr", "podman", "skopeo")
-			clients := [][]privateClient{
-				f.privateClients(t, f.hosts[0], p.bearer), f.privateClients(t, f.hosts[1], p.bearer),
-			}
+			clients := [][]privateClient{f.privateClients(t, f.hosts[0]), f.privateClients(t, f.hosts[1])}
 
 			for i, c := range clients[0] {
 				t.Run(c.name, func(t *testing.T) { f.pullAsAll(t, uint64(70+i), c, clients[1][i]) })

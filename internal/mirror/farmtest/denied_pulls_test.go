@@ -38,7 +38,7 @@ func pullSteps(i *images.Image, authenticated bool) []step {
 func sendSteps(t *testing.T, f *testfarm.Farm, n *testfarm.Node, steps ...step) {
 	t.Helper()
 	for _, s := range steps {
-		header := slices.Concat(testfarm.AcceptAll, []string{"User-Agent", dockerUserAgent})
+		header := slices.Concat(testfarm.AcceptAll, []string{"User-Agent", "docker/26.1.5 go/go1.24 os/linux"})
 		path := testfarm.SecretRepo + s.path
 		if s.authenticated {
 			header = append(header, testfarm.BearerOf(t, f, "alice", testfarm.SecretRepo)...)
