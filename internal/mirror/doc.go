@@ -25,7 +25,8 @@
 //	identities.go  selects the credentials for a request
 //
 // body.go and ranges.go send blob data, and prefetch.go fetches layers before the client requests them. skipped.go
-// keeps layers cached even if engines no longer request them. Blocked digests are never served (policy.go).
+// keeps layers cached even if engines no longer request them, and reports.go tells upstreams about pulls of cached
+// manifests. Blocked digests are never served (policy.go).
 //
 // Package transfer moves blobs between nodes, and package registryapi implements the HTTP API. All types are safe for
 // concurrent use unless noted otherwise.

@@ -22,7 +22,7 @@ type requestAuth struct {
 	token       string // secret pull token; used for one query and never stored
 
 	skipRejectionCache bool // a rejection does not mark the repository as private
-	likelyPrivate      bool // only private manifests list the blob; see identities
+	likelyPrivate      bool // try a client's credentials first; see identities
 }
 
 // withoutCredentials is for lookups whose result any client may read. withCredentials is for lookups on behalf of a
@@ -31,6 +31,19 @@ var (
 	withoutCredentials = requestAuth{}
 	withCredentials    = requestAuth{credentials: true}
 )
+
+// authOf returns the credentials that a server may use to answer q.
+func authOf(q tracker.Query) requestAuth {
+	if q.Anonymous {
+		return withoutCredentials
+	}
+	return requestAuth{
+		credentials:   true,
+		remote:        true,
+		token:         q.Token,
+		likelyPrivate: q.LikelyPrivate && q.Kind == tracker.StatBlob,
+	}
+}
 
 // key returns a string that identifies r, so that only lookups with the same permissions share a request.
 func (r requestAuth) key() string {

@@ -54,7 +54,7 @@ func (n *resolver) fetchManifest(ctx context.Context, k cacheKey, r requestAuth)
 
 		farm := c.As(upstream.Farm())
 		if !who.anonymous || !farm.HasCredentials(k.repo.Path) {
-			return getManifest(ctx, c, k)
+			return n.getManifest(ctx, c, k)
 		}
 
 		// The farm's credentials have a higher rate limit. Use them once the manifest is known to be public.
@@ -64,11 +64,11 @@ func (n *resolver) fetchManifest(ctx context.Context, k cacheKey, r requestAuth)
 			}
 		}
 
-		e, err := getManifest(ctx, farm, k)
+		e, err := n.getManifest(ctx, farm, k)
 		farmErr = err
 		// If the farm's credentials failed, retry anonymously.
 		if credentialMayHelp(err) || errors.Is(err, upstream.ErrFarmCredentials) {
-			return getManifest(ctx, c, k)
+			return n.getManifest(ctx, c, k)
 		}
 		return e, err
 	})
@@ -86,8 +86,12 @@ func headManifest(ctx context.Context, c *upstream.Client, k cacheKey) (entry, e
 	return entry{Digest: d.Digest, MediaType: d.MediaType, Size: d.Size, Body: raw}, err
 }
 
-func getManifest(ctx context.Context, c *upstream.Client, k cacheKey) (entry, error) {
+// getManifest downloads the manifest k. The upstream counts this as a pull, so it needs no report for a while.
+func (n *resolver) getManifest(ctx context.Context, c *upstream.Client, k cacheKey) (entry, error) {
 	mediaType, raw, d, err := c.Manifest(ctx, k.repo.Path, k.ref.String(), oci.ManifestTypes())
+	if err == nil {
+		n.downloads.Set(k, nil)
+	}
 	return entry{Digest: d, MediaType: mediaType, Size: int64(len(raw)), Body: raw}, err
 }
 

@@ -87,6 +87,7 @@ type Mirror struct {
 	repoLinks RepoLinks
 	prefetch  *prefetcher
 	skipped   *skippedLayers
+	reports   *pullReports
 	coverage  *coverage
 	requests  *sharedRequests
 }
@@ -128,10 +129,12 @@ func New(cfg Config, deps Deps, log *slog.Logger) *Mirror {
 		verifications: sharedRequests{timeout: verifyTimeout},
 		failures:      lru.New[cacheKey, error](maxRepositories, failureTTL),
 		failing:       recent.NewSet[string](failureBackoff),
+		downloads:     lru.New[cacheKey, error](maxRepositories, reportInterval),
 	}
 
 	m.access = newAccessControl(m.names)
 	m.skipped = newSkippedLayers(m.names)
+	m.reports = newPullReports(m.names)
 	m.prefetch = newPrefetcher(m.names, m.swarms)
 	deps.Upstreams.needsVerification = m.names.needsVerification
 	return m
@@ -165,6 +168,7 @@ func extendTimeout(ctx context.Context, timeout time.Duration) (done func()) {
 func (m *Mirror) Stop() {
 	m.prefetch.stop()
 	m.skipped.work.stop()
+	m.reports.work.stop()
 	m.names.verifications.stop()
 	m.requests.stop()
 }

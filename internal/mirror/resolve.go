@@ -46,10 +46,9 @@ func (m *Mirror) Document(ctx context.Context, q tracker.Query) (tracker.Respons
 		return m.skipped.resolve(ctx, k)
 	}
 
-	r := withoutCredentials
-	if !q.Anonymous {
-		r = requestAuth{credentials: true, remote: true, token: q.Token}
-		r.likelyPrivate = q.LikelyPrivate && k.kind == tracker.StatBlob
+	r := authOf(q)
+	if q.Background && k.kind == tracker.GetManifest {
+		return tracker.Response{}, m.reports.send(ctx, k, r)
 	}
 
 	if _, isCached := m.names.cached(k, r); !isCached {
@@ -162,7 +161,10 @@ func (n *resolver) queryUpstream(ctx context.Context, k cacheKey, r requestAuth)
 	return n.upstreams.tryIdentities(ctx, k, r, func(_ identity, c *upstream.Client) (e entry, err error) {
 		switch k.kind {
 		case tracker.ResolveTag:
-			return headManifest(ctx, c, k)
+			e, err = headManifest(ctx, c, k)
+			if e.Body != nil {
+				n.downloads.Set(digestKey(k.repo, e.Digest), nil)
+			}
 		case tracker.StatBlob:
 			e.Digest = k.ref.Digest
 			e.Size, err = c.StatBlob(ctx, k.repo.Path, k.ref.Digest)

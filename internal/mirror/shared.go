@@ -2,6 +2,7 @@ package mirror
 
 import (
 	"context"
+	"errors"
 	"net/http/httptrace"
 	"sync"
 	"sync/atomic"
@@ -11,6 +12,8 @@ import (
 	"github.com/pullonce/pullonce/transfer"
 )
 
+var errTooManyRequests = errors.New("too many requests are in progress")
+
 // sharedRequests deduplicates concurrent requests that have the same key. Unlike singleflight.Group, it lets a caller
 // leave early while the request continues for other callers, and it can wait for all requests to exit.
 //
@@ -18,6 +21,7 @@ import (
 // exception, a request would never complete if callers always gave up before a slow upstream responded.
 type sharedRequests struct {
 	timeout time.Duration // per request
+	limit   int           // maximum number of requests in flight; 0 means no limit
 	running sync.WaitGroup
 
 	mu       sync.Mutex
@@ -66,7 +70,8 @@ func await[T any](ctx context.Context, r *sharedRequest) (T, error) {
 }
 
 // join adds the caller to the in-flight request for key, or starts the request in a new goroutine. The caller remains
-// registered until it calls leave. join returns transfer.ErrStopped if s has been stopped.
+// registered until it calls leave. join returns transfer.ErrStopped if s has been stopped, and errTooManyRequests if a
+// new request would exceed the limit.
 func (s *sharedRequests) join(
 	ctx context.Context, key string, request func(context.Context) (any, error),
 ) (*sharedRequest, error) {
@@ -79,6 +84,9 @@ func (s *sharedRequests) join(
 	if r := s.inFlight[key]; r != nil {
 		r.callers++
 		return r, nil
+	}
+	if s.limit > 0 && len(s.inFlight) >= s.limit {
+		return nil, errTooManyRequests
 	}
 
 	// The request is shared, so it must outlive the first caller.
@@ -104,7 +112,7 @@ func (s *sharedRequests) join(
 	return r, nil
 }
 
-// start runs work in the background, unless work with that key is running or s has stopped.
+// start runs work in the background, unless work with that key is running, or s is full or has stopped.
 func (s *sharedRequests) start(ctx context.Context, key string, work func(context.Context)) {
 	_, _ = s.join(ctx, key, func(ctx context.Context) (any, error) {
 		work(ctx)

@@ -43,6 +43,7 @@ func (s upstreamBackend) manifest(ctx context.Context, headOnly bool) (Manifest,
 	}
 
 	open := s.m.upstreams.isOpen(s.repo, e)
+	isStale := e.isStale()
 	if byTag {
 		if e, err = s.manifestOfTag(ctx, e); err != nil {
 			return Manifest{}, err
@@ -54,6 +55,9 @@ func (s upstreamBackend) manifest(ctx context.Context, headOnly bool) (Manifest,
 	out.Size = int64(len(e.Body))
 	if !headOnly {
 		s.m.served.record(s.repo, out, open)
+	}
+	if !headOnly && !isStale {
+		s.m.reports.start(ctx, digestKey(s.repo, out.Digest), open)
 	}
 	return out, nil
 }

@@ -102,7 +102,7 @@ func (n *resolver) verify(ctx context.Context, k cacheKey, r requestAuth, e entr
 		verified, err := n.upstreams.tryIdentities(ctx, repoLink, r,
 			func(_ identity, c *upstream.Client) (entry, error) {
 				if repoLink.kind == tracker.GetManifest {
-					return getManifest(ctx, c, repoLink)
+					return n.getManifest(ctx, c, repoLink)
 				}
 				size, err := c.MeasureBlob(ctx, repoLink.repo.Path, e.Digest, e.Size)
 				return entry{Digest: e.Digest, Size: size}, err

@@ -537,8 +537,8 @@ type DocumentRequest struct {
 	Anonymous  bool                   `protobuf:"varint,10,opt,name=anonymous,proto3" json:"anonymous,omitempty"`                    // accept only a public response
 	// Only validate the token. The reply sets private if the token allows pulls from the repository.
 	CheckToken bool `protobuf:"varint,11,opt,name=check_token,json=checkToken,proto3" json:"check_token,omitempty"`
-	// With KIND_STAT_BLOB: no client is waiting for the blob. The reply has no digest if the repository link is
-	// unverified.
+	// No client is waiting for the reply. With KIND_STAT_BLOB, the reply has no digest if the repository link is
+	// unverified. With KIND_GET_MANIFEST, the server reports a pull to the upstream, and the reply is empty.
 	Background bool `protobuf:"varint,12,opt,name=background,proto3" json:"background,omitempty"`
 	// With KIND_STAT_BLOB: the sender has seen the blob only in private manifests, so try token before anonymous access.
 	LikelyPrivate bool `protobuf:"varint,13,opt,name=likely_private,json=likelyPrivate,proto3" json:"likely_private,omitempty"`

@@ -18,8 +18,8 @@ const (
 	// stuckAfter is how long the virtual clock may stall, in real time, before watchClock panics.
 	stuckAfter = 2 * time.Minute
 	clockTick  = 100 * time.Millisecond
-	// maxVirtualTime is the virtual time limit for a test. It catches tests that hang while the nodes' timers keep the
-	// clock advancing.
+	// maxVirtualTime is the default virtual time limit for a test. It catches tests that hang while the nodes' timers
+	// keep the clock advancing.
 	maxVirtualTime = 2 * time.Hour
 	// cleanupGrace is how long each test sleeps during cleanup, so that lingering library goroutines, such as
 	// memberlist's final probe, can exit.
@@ -37,25 +37,32 @@ var clockEpoch = time.Date(2025, time.January, 1, 0, 0, 0, 0, time.UTC)
 // The function must not call t.Run or t.Parallel. For table-driven tests, call Test once per case.
 func Test(t *testing.T, test func(t *testing.T)) {
 	t.Helper()
+	TestFor(t, maxVirtualTime, test)
+}
+
+// TestFor is like Test, but allows the given virtual time. Idle nodes use CPU time too, so keep the farm small.
+func TestFor(t *testing.T, limit time.Duration, test func(t *testing.T)) {
+	t.Helper()
 	t.Parallel()
-	TestAlone(t, test)
+	tuneGC()
+	runInBubble(t, limit, stuckAfter, test)
 }
 
 // TestAlone is like Test but does not run in parallel. Use it for tests that measure process memory.
 func TestAlone(t *testing.T, test func(t *testing.T)) {
 	t.Helper()
 	tuneGC()
-	runInBubble(t, stuckAfter, test)
+	runInBubble(t, maxVirtualTime, stuckAfter, test)
 }
 
 // TestLarge is like TestAlone, for farms with hundreds of nodes. It leaves the garbage collector's settings unchanged,
 // and allows much more real time for each step of the virtual clock.
 func TestLarge(t *testing.T, test func(t *testing.T)) {
 	t.Helper()
-	runInBubble(t, 10*stuckAfter, test)
+	runInBubble(t, maxVirtualTime, 10*stuckAfter, test)
 }
 
-func runInBubble(t *testing.T, maxStall time.Duration, test func(t *testing.T)) {
+func runInBubble(t *testing.T, limit, maxStall time.Duration, test func(t *testing.T)) {
 	t.Helper()
 	var clock clockState
 	done := make(chan struct{})
@@ -77,7 +84,7 @@ func runInBubble(t *testing.T, maxStall time.Duration, test func(t *testing.T)) 
 		clock.bubble.Store(bubbleOf(string(debug.Stack())))
 
 		finished := make(chan struct{})
-		go clock.countTicks(t.Name(), finished)
+		go clock.countTicks(t.Name(), limit, finished)
 		t.Cleanup(func() {
 			time.Sleep(cleanupGrace)
 			close(finished)
@@ -102,10 +109,10 @@ type clockState struct {
 	ticks  atomic.Int64
 }
 
-func (c *clockState) countTicks(test string, finished <-chan struct{}) {
+func (c *clockState) countTicks(test string, limit time.Duration, finished <-chan struct{}) {
 	ticker := time.NewTicker(clockTick)
 	defer ticker.Stop()
-	for time.Since(clockEpoch) < maxVirtualTime {
+	for time.Since(clockEpoch) < limit {
 		select {
 		case <-finished:
 			return
@@ -118,7 +125,7 @@ func (c *clockState) countTicks(test string, finished <-chan struct{}) {
 		return strings.Contains(stack, "testing.tRunner") && !strings.Contains(stack, "synctest.Run")
 	}
 	panic(fmt.Sprintf("%s timed out after %v of virtual time (logs: %s); test goroutine:\n\n%s",
-		test, maxVirtualTime, logPattern(test), c.stacks(isTest)))
+		test, limit, logPattern(test), c.stacks(isTest)))
 }
 
 // watchClock runs outside the synctest bubble. If the virtual clock stops advancing, it panics with the stacks of the

@@ -102,7 +102,7 @@ func (t *Tracker) queryServer(ctx context.Context, m member.Member, q Query) (_ 
 // checkedResponse decodes the reply to q, and checks a manifest against its digest (P2).
 func (t *Tracker) checkedResponse(m member.Member, q Query, reply *trackerpb.DocumentReply) (Response, error) {
 	a, err := decodeResponse(m.Label(), reply)
-	if err != nil || q.Kind != GetManifest || q.CheckToken {
+	if err != nil || q.Kind != GetManifest || q.CheckToken || q.Background {
 		return a, err
 	}
 

@@ -22,8 +22,9 @@ type Query struct {
 	// authorizes pulls from the entire repository.
 	CheckToken bool
 	CachedOnly bool // the server responds from its own cache, regardless of age
-	// Background marks a StatBlob query that no client is waiting for. If the server has not verified that the blob
-	// belongs to the repository, the response has no Digest.
+	// Background marks a query that no client is waiting for. The response to a StatBlob query has no Digest unless the
+	// server has verified that the blob belongs to the repository. A GetManifest query asks the server to report a pull
+	// to the upstream, and has an empty response.
 	Background bool
 	// LikelyPrivate marks a StatBlob query for a blob that the sender has seen only in private manifests. The server
 	// then tries Token before anonymous access.

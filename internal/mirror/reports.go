@@ -1,0 +1,136 @@
+package mirror
+
+import (
+	"context"
+	"errors"
+	"log/slog"
+	"slices"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/auth"
+	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/internal/support/recent"
+	"github.com/pullonce/pullonce/internal/upstream"
+	"github.com/pullonce/pullonce/transfer/search"
+	"github.com/pullonce/pullonce/transfer/tracker"
+)
+
+const (
+	// reportInterval is how long after a manifest's download its pulls are not reported to the upstream.
+	reportInterval = 12 * time.Hour
+	// reportRetryInterval is the minimum interval between a node's attempts to report pulls of the same manifest.
+	reportRetryInterval = time.Hour
+	// maxReports limits the number of reports in progress for this host's clients.
+	maxReports = 64
+)
+
+// pullReports tells upstreams which cached manifests are still being pulled. Registries such as Harbor count only a GET
+// request for a manifest as a pull, and their retention rules delete images without recent pulls. A report is such a
+// request, whose response is discarded.
+//
+// The repository's server sends the reports for the whole farm. They run in the background and do not change the cache.
+// Built-in upstreams get no reports, because some of them limit the number of pulls.
+type pullReports struct {
+	names   *resolver
+	work    sharedRequests
+	started *recent.Set[cacheKey] // manifests for which this node recently started a report
+}
+
+func newPullReports(names *resolver) *pullReports {
+	return &pullReports{
+		names:   names,
+		work:    sharedRequests{timeout: names.requests.timeout, limit: maxReports},
+		started: recent.NewSet[cacheKey](reportRetryInterval),
+	}
+}
+
+func acceptsReports(repo oci.Repository) bool {
+	return !slices.Contains(oci.BuiltinUpstreams(), repo.Upstream)
+}
+
+// start reports in the background that the caller in ctx has pulled the manifest k. isOpen indicates that the manifest
+// is public or shared. If too many reports are in progress, start leaves the report to a later pull.
+func (p *pullReports) start(ctx context.Context, k cacheKey, isOpen bool) {
+	if !acceptsReports(k.repo) || p.started.Has(k) || p.names.policy.CheckBlocked(k.repo, k.ref.Digest) != nil {
+		return
+	}
+
+	p.work.start(ctx, k.String(), func(ctx context.Context) {
+		p.started.Add(k)
+		if err := p.report(ctx, k, isOpen); err != nil {
+			p.names.log.Debug("cannot report a pull to the upstream", slog.String("repository", k.repo.String()),
+				slog.String("digest", k.ref.Digest.String()), slog.Any("error", err))
+		}
+	})
+}
+
+// report asks the repository's server to send a report. If the manifest is private and the upstream issues no pull
+// tokens, this node sends the report itself, because passwords never leave a node (P6).
+func (p *pullReports) report(ctx context.Context, k cacheKey, isOpen bool) error {
+	q := k.query()
+	q.Background = true
+	q.Anonymous = isOpen // the access check did not use the caller's credentials, so they may be invalid
+
+	if !isOpen {
+		token, err := p.pullToken(ctx, k.repo)
+		if errors.Is(err, upstream.ErrNoPullToken) && p.names.hasEgress {
+			return p.send(ctx, k, withCredentials)
+		}
+		if err != nil {
+			return err
+		}
+		q.Token = string(token)
+	}
+
+	if err := p.names.ring.await(ctx); err != nil {
+		return err
+	}
+	_, err := p.names.owners.QueryOwner(ctx, k.ownerKey(), q,
+		func(ctx context.Context, _ search.Attempt) (tracker.Response, error) {
+			if !p.names.cfg.Server { // otherwise, every agent would send a report
+				return tracker.Response{}, oci.FarmError("no server is responding")
+			}
+			return tracker.Response{}, p.send(ctx, k, authOf(q))
+		})
+	return err
+}
+
+// pullToken returns a pull token for the credentials with which the caller in ctx was authorized to read repo.
+func (p *pullReports) pullToken(ctx context.Context, repo oci.Repository) (upstream.Secret, error) {
+	client, err := p.names.upstreams.client(repo)
+	if err != nil {
+		return "", err
+	}
+
+	who := upstream.Farm()
+	if caller := auth.CallerOf(ctx); !caller.Granted {
+		who = upstream.ClientIdentity(upstream.Secret(caller.Authorization))
+	}
+	token, _, err := client.As(who).PullToken(ctx, repo.Path)
+	return token, err
+}
+
+// send downloads the manifest k and discards it. If this node has recently downloaded the manifest or failed to report
+// it, send only returns that result. Repeating the error makes all nodes fail over to the same server.
+func (p *pullReports) send(ctx context.Context, k cacheKey, r requestAuth) error {
+	if !acceptsReports(k.repo) {
+		return nil
+	}
+	r.skipRejectionCache = true
+	r.likelyPrivate = r.credentials
+
+	_, err := share(ctx, p.names.requests, "report "+k.String(), func(ctx context.Context) (entry, error) {
+		if err, isRecent := p.names.downloads.Get(k); isRecent {
+			return entry{}, err
+		}
+
+		_, err := p.names.upstreams.tryIdentities(ctx, k, r, func(_ identity, c *upstream.Client) (entry, error) {
+			return p.names.getManifest(ctx, c, k)
+		})
+		if err != nil && !errors.Is(ctx.Err(), context.Canceled) {
+			p.names.downloads.SetFor(k, err, reportRetryInterval)
+		}
+		return entry{}, err
+	})
+	return err
+}
