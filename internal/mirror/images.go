@@ -275,6 +275,21 @@ func (c Images) Referrers(ctx context.Context, repo oci.Repository, d oci.Digest
 	return index.Manifests, err
 }
 
+// Signature resolves the signature tag of the public or shared manifest d, and caches the result for use during an
+// outage. It returns the zero digest if the upstream offers no such tag.
+func (c Images) Signature(ctx context.Context, repo oci.Repository, d oci.Digest) (oci.Digest, error) {
+	tag := oci.SignatureTag(d)
+	if oci.CheckTag(tag) != nil {
+		return oci.Digest{}, nil
+	}
+
+	e, err := c.m.names.lookUp(ctx, manifestKey(repo, oci.Reference{Tag: tag}, nil), withoutCredentials)
+	if oci.IsRejection(err) {
+		return oci.Digest{}, nil
+	}
+	return e.Digest, err
+}
+
 // Known lists the images recorded on this node, possibly with duplicates. It uses only local state.
 //
 // It starts with the cached tags, newest first, even if their manifests are not on this node. It then lists the

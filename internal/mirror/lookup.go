@@ -106,6 +106,9 @@ func (n *resolver) lookUp(ctx context.Context, k cacheKey, r requestAuth) (entry
 	if e, ok := n.lastKnown(ctx, k, r); ok {
 		return n.markStale(k, e, errSlow), nil
 	}
+	if n.wasUnsigned(ctx, k, r) {
+		return entry{}, oci.ErrNotFound
+	}
 	return await[entry](ctx, request)
 }
 
@@ -144,6 +147,9 @@ func (n *resolver) afterFailure(
 				return e, nil
 			}
 			last, ok = n.lastKnown(ctx, k, r) // the tag may have moved meanwhile
+		}
+		if !ok && n.wasUnsigned(ctx, k, r) {
+			return entry{}, oci.ErrNotFound
 		}
 		if !ok {
 			return entry{}, err

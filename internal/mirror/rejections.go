@@ -138,6 +138,23 @@ func (n *resolver) wasForbidden(ctx context.Context, manifest cacheKey) bool {
 	return e.Gone
 }
 
+// wasUnsigned reports whether k is the signature tag of a public or shared manifest, and the upstream's last response
+// was that it has no such tag for anonymous clients. This response remains valid during an outage, because Podman and
+// CRI-O fail a pull if the request for its signature returns any other error (P15).
+func (n *resolver) wasUnsigned(ctx context.Context, k cacheKey, r requestAuth) bool {
+	subject := oci.Image{Tag: k.ref.Tag}.TagSubject()
+	if r.credentials || subject.IsZero() || k.ref.Tag != oci.SignatureTag(subject) {
+		return false
+	}
+
+	last, _ := n.latest(ctx, k, r)
+	if !last.isAnonymousRejection() {
+		return false
+	}
+	_, wasOpen := n.lastOpen(ctx, digestKey(k.repo, subject))
+	return wasOpen
+}
+
 // recordRejection marks k as gone if err indicates that the upstream denied access or did not find the content. This
 // prevents the previous entry from being served during a later outage.
 func (n *resolver) recordRejection(k cacheKey, r requestAuth, err error) {

@@ -86,6 +86,10 @@ func (i Image) TagSubject() Digest {
 	return d
 }
 
+// SignatureTag returns the tag under which cosign stores the signatures of the manifest d. The tag for a SHA-512 digest
+// is too long to be valid.
+func SignatureTag(d Digest) string { return d.Algorithm() + "-" + d.Hex() + ".sig" }
+
 // MarshalText encodes i in the same format as String.
 func (i Image) MarshalText() ([]byte, error) { return []byte(i.String()), nil }
 

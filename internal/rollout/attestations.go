@@ -12,17 +12,8 @@ import (
 // maxAttestations limits the number of attestations per target. BuildKit creates one per platform.
 const maxAttestations = 64
 
-// forAttestations returns a target for the attestations of g's image.
-//
-// Docker 29 pulls each platform's attestation, along with its referrers list and signatures. Other engines do not need
-// this content, and a registry or archive may lack it, so a failure to fetch it must not fail a command or raise an
-// alarm. Attestations therefore have their own task.
-func (g target) forAttestations() target {
-	g.attestations = true
-	return g
-}
-
-// fetchAttestations fetches a task's attestations and their referrers on a best-effort basis.
+// fetchAttestations fetches a task's attestations and their referrers. Docker 29 pulls each platform's attestation,
+// along with its referrers list and signatures.
 func (wr *Warmer) fetchAttestations(ctx context.Context, t *task) error {
 	g := t.target
 	if err := wr.allow(ctx, g); err != nil {
@@ -31,8 +22,7 @@ func (wr *Warmer) fetchAttestations(ctx context.Context, t *task) error {
 
 	// For an imported image, do not contact the upstream for content that was missing from the archive.
 	source := wr.deps.Images.Source(ctx, g.image.Repository, g.image.Digest)
-	read := wr.fetchedManifests(ctx, source)
-	attestations, err := findAttestations(read, g)
+	attestations, err := findAttestations(wr.fetchedManifests(ctx, source), g)
 	if err != nil {
 		return err
 	}
@@ -47,28 +37,7 @@ func (wr *Warmer) fetchAttestations(ctx context.Context, t *task) error {
 		}
 	}
 
-	c, err := readManifests(read, manifests, nil)
-	errs = append(errs, err)
-	if g.layers {
-		if err := wr.correctSizes(ctx, source, c); err != nil {
-			return err
-		}
-	}
-
-	return errors.Join(append(errs, wr.fetchContent(ctx, t, c))...)
-}
-
-// awaitsAttestations reports whether t's image has attestations that this node has not yet tried to fetch.
-func (wr *Warmer) awaitsAttestations(t *task) bool {
-	if !t.state().content.attested {
-		return false
-	}
-	other := wr.currentTasks()[t.target.forAttestations()]
-	if other == nil {
-		return true
-	}
-	s := other.state()
-	return !s.done && s.err == nil
+	return errors.Join(append(errs, wr.fetchArtifacts(ctx, t, source, manifests))...)
 }
 
 // findAttestations reads g's image index and returns the attestations for g's platforms.

@@ -205,7 +205,7 @@ func (c *cache) watch(image oci.Image, blobs []oci.Digest) *rolloutpb.WatchReply
 	delete(r.FromPeers, "")
 
 	for g, t := range c.warmer.currentTasks() {
-		if err := t.state().err; err != nil && g.image == image.ByDigest() && !g.attestations {
+		if err := t.state().err; err != nil && g.image == image.ByDigest() && !g.isArtifact() {
 			r.Error = errorText(err)
 		}
 	}

@@ -83,7 +83,7 @@ func (s *server) Progress(ctx context.Context, q *rolloutpb.HostRequest) (*rollo
 	}
 
 	r := s.withEngine(s.warmer.progress(tasks...), images)
-	r.Ready = r.Ready && !slices.ContainsFunc(tasks, s.warmer.awaitsAttestations)
+	r.Ready = r.Ready && !slices.ContainsFunc(tasks, s.warmer.awaitsArtifacts)
 	if q.GetEngine() {
 		s.dispatcher.addEngineProgress(r, images)
 	}

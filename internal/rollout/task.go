@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"log/slog"
 	"maps"
+	"slices"
 	"strings"
 	"sync"
 	"time"
@@ -27,9 +28,26 @@ type target struct {
 	layers    bool      // if false, fetch only manifests, but still protect layers that clients pull
 	pinned    bool
 	running   bool // a container on some host is running the image
-	// attestations selects the platforms' attestations instead of their images.
-	attestations bool
+	part      imagePart
 }
+
+// An imagePart selects an image's own content, or one kind of artifact that is attached to it. Only some engines need
+// the artifacts, and a registry or archive may lack them. Each part therefore has its own task, and a failure to fetch
+// artifacts neither fails a command nor raises an alarm.
+type imagePart string
+
+const (
+	mainPart         imagePart = ""
+	attestationsPart imagePart = "attestations"
+	signaturesPart   imagePart = "signatures"
+)
+
+func (g target) withPart(part imagePart) target {
+	g.part = part
+	return g
+}
+
+func (g target) isArtifact() bool { return g.part != mainPart }
 
 // isKept reports whether this server stores g's layers on behalf of the farm.
 func (g target) isKept() bool { return g.layers && (g.pinned || g.running) }
@@ -78,6 +96,23 @@ func (t *task) state() taskState {
 	return t.current
 }
 
+// artifactTargets returns the targets for the artifacts of t's image, based on the manifests read so far.
+func (t *task) artifactTargets() (targets []target) {
+	if t.target.isArtifact() {
+		return nil
+	}
+
+	c := t.state().content
+	if c.attested {
+		targets = append(targets, t.target.withPart(attestationsPart))
+	}
+	// Signatures require an upstream lookup, so leave them to the nodes that store the image's layers.
+	if t.target.layers && len(c.sizes) > 0 {
+		targets = append(targets, t.target.withPart(signaturesPart))
+	}
+	return targets
+}
+
 func (t *task) update(f func(*taskState)) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -88,7 +123,7 @@ func (t *task) update(f func(*taskState)) {
 // until t is removed or ctx is done.
 func (wr *Warmer) runTask(ctx context.Context, t *task) {
 	retry := &backoff.ExponentialBackOff{InitialInterval: time.Second, Multiplier: 2, MaxInterval: wr.cfg.PollInterval}
-	if t.target.running || t.target.attestations { // retry less often, as the content may never be available
+	if t.target.running || t.target.isArtifact() { // retry less often, as the content may never be available
 		retry.MaxInterval *= 60
 	}
 
@@ -122,8 +157,12 @@ func (wr *Warmer) runTask(ctx context.Context, t *task) {
 // several attempts fail in a row, only the first error is logged.
 func (wr *Warmer) attempt(ctx context.Context, t *task) bool {
 	fetch := wr.fetchImage
-	if t.target.attestations {
+	switch t.target.part {
+	case attestationsPart:
 		fetch = wr.fetchAttestations
+	case signaturesPart:
+		fetch = wr.fetchSignatures
+	case mainPart:
 	}
 
 	err := fetch(ctx, t)
@@ -132,7 +171,7 @@ func (wr *Warmer) attempt(ctx context.Context, t *task) bool {
 	}
 	if err != nil && t.state().err == nil {
 		wr.log.Warn("cannot fetch an image, retrying", slog.String("image", t.target.image.String()),
-			slog.Bool("attestations", t.target.attestations), slog.Any("error", err))
+			slog.String("part", cmp.Or(string(t.target.part), "image")), slog.Any("error", err))
 	}
 
 	// Release the reserved space after a failure, because a layer may never become available.
@@ -153,13 +192,36 @@ func (wr *Warmer) fetchImage(ctx context.Context, t *task) error {
 	return wr.fetchContent(ctx, t, c)
 }
 
+// fetchArtifacts fetches the given manifests from repo as t's content. It continues if some of them are unavailable.
+func (wr *Warmer) fetchArtifacts(ctx context.Context, t *task, repo oci.Repository, manifests []oci.Digest) error {
+	c, readErr := readManifests(wr.fetchedManifests(ctx, repo), manifests, nil)
+	if t.target.layers {
+		if err := wr.correctSizes(ctx, repo, c); err != nil {
+			return err
+		}
+	}
+	return errors.Join(readErr, wr.fetchContent(ctx, t, c))
+}
+
+// awaitsArtifacts reports whether t's image may have artifacts that this node has not yet tried to fetch.
+func (wr *Warmer) awaitsArtifacts(t *task) bool {
+	return slices.ContainsFunc(t.artifactTargets(), func(g target) bool {
+		other := wr.currentTasks()[g]
+		if other == nil {
+			return true
+		}
+		s := other.state()
+		return !s.done && s.err == nil
+	})
+}
+
 // fetchContent reserves space for c and, if t's target includes layers, fetches the blobs.
 func (wr *Warmer) fetchContent(ctx context.Context, t *task, c content) error {
 	if err := wr.reserve(t, c); err != nil {
 		return err
 	}
-	if c.attested {
-		chans.Notify(wr.wake) // trigger creation of the attestations task
+	if wr.awaitsArtifacts(t) {
+		chans.Notify(wr.wake) // trigger creation of their tasks
 	}
 
 	if !t.target.layers {

@@ -152,8 +152,8 @@ func (wr *Warmer) update() map[target]*task {
 
 	for g := range wr.targets(wr.follower.latest().plan, wr.deps.Members.Self()) {
 		add(g)
-		if tasks[g].state().content.attested {
-			add(g.forAttestations())
+		for _, artifacts := range tasks[g].artifactTargets() {
+			add(artifacts)
 		}
 	}
 
@@ -182,8 +182,12 @@ func (wr *Warmer) update() map[target]*task {
 func (wr *Warmer) storedPart(g target) content {
 	read := wr.deps.Store.Manifest
 	roots := []oci.Digest{g.image.Digest}
-	if g.attestations {
+	switch g.part {
+	case attestationsPart:
 		roots, _ = findAttestations(read, g)
+	case signaturesPart:
+		roots = wr.knownSignatures(g)
+	case mainPart:
 	}
 	c, _ := readManifests(read, roots, g.platformList())
 	return c
@@ -217,8 +221,9 @@ func (wr *Warmer) check(ctx context.Context, images []oci.Image, platforms []str
 		}
 
 		maps.Copy(sizes, c.sizes)
-		wr.retryNow(g)
-		wr.retryNow(g.forAttestations())
+		for _, part := range []imagePart{mainPart, attestationsPart, signaturesPart} {
+			wr.retryNow(g.withPart(part))
+		}
 	}
 
 	return wr.checkSpace(sizes, wr.deps.Store.Capacity())
@@ -226,7 +231,10 @@ func (wr *Warmer) check(ctx context.Context, images []oci.Image, platforms []str
 
 func (wr *Warmer) retryNow(g target) {
 	if t := wr.currentTasks()[g]; t != nil {
-		t.update(func(s *taskState) { s.err = nil })
+		t.update(func(s *taskState) {
+			s.err = nil
+			s.done = s.done && g.part != signaturesPart // the image may have been signed since the last attempt
+		})
 		chans.Notify(t.retry)
 	}
 }
@@ -277,7 +285,7 @@ func (wr *Warmer) cacheState(image oci.Image) taskState {
 func (wr *Warmer) ImagesWithoutSpace() []imageapi.ImageWithoutSpace {
 	var images []imageapi.ImageWithoutSpace
 	for g, t := range wr.currentTasks() {
-		if err := t.state().err; g.isKept() && !g.attestations && errors.Is(err, errNoSpace) {
+		if err := t.state().err; g.isKept() && !g.isArtifact() && errors.Is(err, errNoSpace) {
 			images = append(images, imageapi.ImageWithoutSpace{
 				Digest: imageapi.ShortDigest(g.image),
 				Pinned: g.pinned,
@@ -298,7 +306,7 @@ func (wr *Warmer) FetchAlarms() (alarms []string) {
 	p := wr.follower.latest().plan
 	for g, t := range wr.currentTasks() {
 		err := t.state().err
-		if err == nil || g.attestations {
+		if err == nil || g.isArtifact() {
 			continue
 		}
 

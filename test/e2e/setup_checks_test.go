@@ -162,3 +162,24 @@ echo '{"default": [{"type": "insecureAcceptAnything"}]}' >policy.json`)
 		t.Error("upstream sent 0 bytes of the signature; want Podman to download it")
 	}
 }
+
+// Podman looks for a signature even if its policy needs none, and does not fall back to the registry if that fails. A
+// cached unsigned image must remain available during an outage, but only under such a policy (P15).
+func TestPodmanPullsUnsignedImageDuringOutage(t *testing.T) {
+	t.Parallel()
+	s := newPodmanShell(t)
+	s.w.image(t, s.w.hub, "team/app", "1", images.Spec{Compression: images.Gzip, Layers: images.RandomLayers(4, 4096)})
+	s.run(`PATH=$REAL; cd /etc/containers; mkdir registries.d
+echo 'docker: {docker.io/team: {use-sigstore-attachments: true}}' >registries.d/team.yaml
+echo '{"default": [{"type": "insecureAcceptAnything"}]}' >policy.json`)
+
+	const pull = "podman pull docker.io/team/app:1 && podman rmi docker.io/team/app:1"
+	s.run("p2pctl setup podman --reload-timeout 3m; " + pull)
+
+	s.w.hub.MustFault(hub.Fault{Do: hub.Down})
+	s.run(pull)
+
+	s.run(`cd /etc/containers; openssl ecparam -name prime256v1 -genkey | openssl ec -pubout >key.pub
+echo '{"default": [{"type": "sigstoreSigned", "keyPath": "/etc/containers/key.pub"}]}' >policy.json
+podman pull docker.io/team/app:1 2>&1 | tee /dev/stderr | grep -q 'no signature exists'`)
+}

@@ -1,0 +1,191 @@
+package farmtest
+
+import (
+	"net/http"
+	"testing"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/imageapi"
+	"github.com/pullonce/pullonce/node"
+	"github.com/pullonce/pullonce/test/hub"
+	"github.com/pullonce/pullonce/test/images"
+	"github.com/pullonce/pullonce/test/testfarm"
+)
+
+func signatureTag(i *images.Image) string { return "sha256-" + i.Digest.Encoded() + ".sig" }
+
+// sign adds a cosign signature for subject to the upstream repository Web.
+func sign(t *testing.T, f *testfarm.Farm, subject *images.Image) *images.Image {
+	t.Helper()
+	signature, err := images.Artifact(t.TempDir(), subject, "", "application/vnd.dev.cosign.simplesigning.v1+json",
+		[]byte("signature of "+subject.Digest.String()))
+	testfarm.NoError(t, err)
+	testfarm.NoError(t, signature.AddTo(f.Hub, testfarm.Web, signatureTag(subject)))
+	return signature
+}
+
+// wantTagStatus checks the response to a request for a tag in Web, and that it arrives before an engine's timeout.
+func wantTagStatus(t *testing.T, n *testfarm.Node, tag string, want int) {
+	t.Helper()
+	r := n.Request(t.Context(), http.MethodGet, testfarm.Web+"/manifests/"+tag, testfarm.AcceptAll...)
+	if r.Status != want || r.Took > engineTimeout {
+		t.Errorf("GET %s on %s = %d after %v; want %d within %v", tag, n.Name(), r.Status, r.Took, want, engineTimeout)
+	}
+}
+
+// Podman and CRI-O fail a pull if the request for its signature returns any error except "not found" (P15).
+func TestSignatureStaysMissingDuringOutage(t *testing.T) {
+	t.Parallel()
+	for name, outage := range map[string]hub.Fault{
+		"refused": {Do: hub.Refuse},
+		"hang":    {Do: hub.Hang},
+		"429":     {Do: hub.Status, Status: http.StatusTooManyRequests},
+	} {
+		t.Run(name, func(t *testing.T) {
+			testfarm.Test(t, func(t *testing.T) {
+				f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 2})
+				image := testfarm.PutImage(t, f, 11210, testfarm.Web, "stable", 2048)
+				testfarm.NoError(t, testfarm.PullImage(t.Context(), f.Nodes[1], testfarm.Web, "stable"))
+				wantTagStatus(t, f.Nodes[1], signatureTag(image), http.StatusNotFound)
+
+				time.Sleep(time.Minute)
+				f.Hub.MustFault(outage)
+				for _, n := range f.Nodes {
+					wantTagStatus(t, n, signatureTag(image), http.StatusNotFound)
+				}
+			})
+		})
+	}
+}
+
+// During an outage, the node must not claim that a tag is missing unless it is a signature that was missing before.
+func TestSignatureIsNotAssumedMissing(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 1})
+		n := f.Nodes[1]
+		unchecked := testfarm.PutImage(t, f, 11211, testfarm.Web, "unchecked", 2048)
+		signedLater := testfarm.PutImage(t, f, 11212, testfarm.Web, "signed", 2048)
+		uncached := testfarm.PutImage(t, f, 11213, testfarm.Web, "uncached", 2048)
+		wantTagStatus(t, n, "unchecked", http.StatusOK)
+		wantTagStatus(t, n, "signed", http.StatusOK)
+		for _, tag := range []string{"other", signatureTag(signedLater), signatureTag(uncached)} {
+			wantTagStatus(t, n, tag, http.StatusNotFound)
+		}
+
+		sign(t, f, signedLater)
+		time.Sleep(time.Minute)
+		wantTagStatus(t, f.Nodes[0], signatureTag(signedLater), http.StatusOK)
+
+		f.Hub.MustFault(hub.Fault{Do: hub.Refuse})
+		wantTagStatus(t, n, signatureTag(signedLater), http.StatusOK)
+		for _, tag := range []string{"other", signatureTag(unchecked), signatureTag(uncached)} {
+			wantTagStatus(t, n, tag, http.StatusServiceUnavailable)
+		}
+	})
+}
+
+// A signed image that is warmed or pinned can be verified even if it is first pulled during an outage (P15).
+func TestWarmAndPinCacheSignatures(t *testing.T) {
+	t.Parallel()
+	for name, prepare := range map[string]func(*testing.T, *testfarm.Farm){
+		"warm": func(t *testing.T, f *testfarm.Farm) { testfarm.WarmAll(t, f, testfarm.WebStable, testfarm.Hour) },
+		"pin": func(t *testing.T, f *testfarm.Farm) {
+			testfarm.RunImageCommand(t, f, imageapi.SetPin, testfarm.WebStable, imageapi.Request{})
+			time.Sleep(time.Minute) // let the server fetch the layers
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			testfarm.Test(t, func(t *testing.T) {
+				f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 1, Change: onAMD64})
+				a := pushAttested(t, f)
+				sign(t, f, a.index)
+				sign(t, f, a.platform)
+
+				// Warming must wait for the delayed signature.
+				f.Hub.MustFault(hub.Fault{Ref: signatureTag(a.platform), Do: hub.Delay, Wait: 5 * time.Second})
+				prepare(t, f)
+
+				f.Hub.MustFault(hub.Fault{Do: hub.Refuse})
+				for _, n := range f.Nodes {
+					for _, tag := range []string{signatureTag(a.index), signatureTag(a.platform)} {
+						testfarm.NoError(t, testfarm.PullImage(t.Context(), n, testfarm.Web, tag))
+					}
+				}
+			})
+		})
+	}
+}
+
+func TestWarmRecordsMissingSignatureUntilRepeated(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 1})
+		image := testfarm.PutImage(t, f, 11214, testfarm.Web, "stable", 2048)
+		testfarm.WarmAll(t, f, testfarm.WebStable, testfarm.Hour)
+
+		before := f.Hub.Stats().ManifestHeads
+		time.Sleep(10 * time.Minute)
+		if got := f.Hub.Stats().ManifestHeads - before; got != 0 {
+			t.Errorf("upstream received %d HEAD requests after the warm-up; want 0", got)
+		}
+
+		outage := f.Hub.MustFault(hub.Fault{Do: hub.Refuse})
+		wantTagStatus(t, f.Nodes[1], signatureTag(image), http.StatusNotFound)
+		testfarm.NoError(t, f.Hub.ClearFault(outage))
+		time.Sleep(time.Minute)
+
+		sign(t, f, image)
+		testfarm.WarmAll(t, f, testfarm.WebStable, testfarm.Hour)
+		f.Hub.MustFault(hub.Fault{Do: hub.Refuse})
+		testfarm.NoError(t, testfarm.PullImage(t.Context(), f.Nodes[1], testfarm.Web, signatureTag(image)))
+	})
+}
+
+func TestWarmSucceedsIfSignatureLookupFails(t *testing.T) {
+	t.Parallel()
+	for name, fault := range map[string]hub.Fault{
+		"403":  {Do: hub.Status, Status: http.StatusForbidden},
+		"503":  {Do: hub.Status, Status: http.StatusServiceUnavailable},
+		"hang": {Do: hub.Hang},
+	} {
+		t.Run(name, func(t *testing.T) {
+			testfarm.Test(t, func(t *testing.T) {
+				f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 1})
+				fault.Ref = signatureTag(testfarm.PutImage(t, f, 11215, testfarm.Web, "stable", 2048))
+				f.Hub.MustFault(fault)
+
+				start := time.Now()
+				testfarm.WarmAll(t, f, testfarm.WebStable, testfarm.Hour)
+				testfarm.WantWithin(t, "warm-up", time.Since(start), 20*time.Second)
+
+				testfarm.NoError(t, testfarm.PullImage(t.Context(), f.Nodes[1], testfarm.Web, "stable"))
+				if alarms := f.Nodes[1].MustStatus().Alarms; len(alarms) > 0 || f.Hub.Stats().Faulted == 0 {
+					t.Errorf("alarms = %q after %d failed lookups; want no alarms and at least one lookup",
+						alarms, f.Hub.Stats().Faulted)
+				}
+			})
+		})
+	}
+}
+
+func TestSignatureOfPinnedImageIsNotEvicted(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.RolloutFarm(t, 1, func(_ int, c *node.Config) {
+			c.Store.MaxBytes = 5 * mib
+			c.Store.Floor = 0
+		})
+		image := testfarm.PutImage(t, f, 11216, testfarm.Web, "stable", 2048)
+		sign(t, f, image)
+		testfarm.RunImageCommand(t, f, imageapi.SetPin, testfarm.WebStable, imageapi.Request{})
+		time.Sleep(time.Minute) // let the server fetch the layers
+
+		// After a restart, the node must protect the signature without resolving its tag again.
+		f.Hub.MustFault(hub.Fault{Ref: signatureTag(image), Do: hub.Status, Status: http.StatusServiceUnavailable})
+		f.Nodes[0].Restart()
+		for seed := range uint64(6) {
+			testfarm.PullAt(t, testfarm.Web, testfarm.PutBlob(t, f, 11217+seed, 3*mib/2, testfarm.Web), f.Nodes...)
+		}
+
+		f.Hub.MustFault(hub.Fault{Do: hub.Refuse})
+		testfarm.NoError(t, testfarm.PullImage(t.Context(), f.Nodes[0], testfarm.Web, signatureTag(image)))
+	})
+}
