@@ -644,6 +644,8 @@ components:
           type: string
         catalog:
           $ref: '#/components/schemas/NodeCatalog'
+        certificate_problem:
+          type: string
         clock_offset_seconds:
           type: number
         drain:
@@ -751,6 +753,8 @@ components:
           type: string
         catalog:
           $ref: '#/components/schemas/NodeCatalog'
+        certificate_problem:
+          type: string
         clock_offset_seconds:
           type: number
         drain:

@@ -117,6 +117,7 @@ func (o adminBackend) baseStatus() adminapi.NodeStatus {
 	}
 	s.Engine = n.rollout.EngineStatus()
 	s.ImagesWithoutSpace = n.rollout.ImagesWithoutSpace()
+	s.CertificateProblem = n.certificateProblem()
 	if n.cfg.HostFiles != nil {
 		s.ProxyProblem = engineconfig.ProxyProblem(n.cfg.HostFiles)
 	}

@@ -80,8 +80,9 @@ type Config struct {
 	FastStartExclude []string
 	// HostFiles is the host's root directory, used to check the engine's configuration. If nil, the check is skipped.
 	HostFiles fs.FS
-	// HostsDir holds the hosts.toml files installed by the Helm chart. If non-nil, it is checked instead of HostFiles.
-	HostsDir fs.FS
+	// HostsDir is the directory of the hosts.toml files installed by the Helm chart. If set, it is checked instead of
+	// HostFiles.
+	HostsDir string
 	// InPod indicates that the node runs in Kubernetes. Troubleshooting messages then suggest kubectl commands.
 	InPod bool
 	// UnrestrictedPlacement indicates that Kubernetes may schedule this server on any cluster node. Setting it triggers

@@ -2,6 +2,7 @@ package node
 
 import (
 	"net"
+	"os"
 	"path/filepath"
 	"time"
 
@@ -65,8 +66,8 @@ func (n *Node) lacksMirror() bool {
 	_, port, _ := net.SplitHostPort(n.cfg.Rollout.Registry)
 	upstreams := n.cfg.Registry.Names.Upstreams
 	switch {
-	case n.cfg.HostsDir != nil:
-		return engineconfig.WasOverwrittenInPod(n.cfg.HostsDir, port, upstreams)
+	case n.cfg.HostsDir != "":
+		return engineconfig.WasOverwrittenInPod(os.DirFS(n.cfg.HostsDir), port, upstreams)
 	case n.cfg.HostFiles == nil:
 		return false
 	case engineconfig.WasOverwritten(n.cfg.HostFiles, port, upstreams):
@@ -75,4 +76,16 @@ func (n *Node) lacksMirror() bool {
 
 	const trustedFor = 24 * time.Hour // a request this recent shows that the engine uses the mirror
 	return time.Since(n.pulls.LastRequest()) > trustedFor && engineconfig.LacksMirror(n.cfg.HostFiles, port)
+}
+
+// certificateProblem describes a certificate that no longer matches the engine's hosts.toml files, or returns "".
+func (n *Node) certificateProblem() string {
+	_, port, _ := net.SplitHostPort(n.cfg.Rollout.Registry)
+	switch {
+	case n.cfg.HostsDir != "":
+		return engineconfig.CertificateProblemInPod(os.DirFS(n.cfg.HostsDir), n.cfg.HostsDir, port)
+	case n.cfg.HostFiles != nil:
+		return engineconfig.CertificateProblem(n.cfg.HostFiles, port)
+	}
+	return ""
 }

@@ -141,9 +141,7 @@ func runNode(
 	if manager.socket != "" { // under systemd, let the node check that the host's engine uses the mirror
 		cfg.Node.HostFiles = os.DirFS("/")
 	}
-	if dir := os.Getenv(engineconfig.HostsDirEnv); dir != "" {
-		cfg.Node.HostsDir = os.DirFS(dir)
-	}
+	cfg.Node.HostsDir = os.Getenv(engineconfig.HostsDirEnv)
 	if listen, err := netip.ParseAddrPort(cfg.Node.PeerListen); err == nil {
 		cfg.Node.Network = hostnet.OS{Source: listen.Addr(), Cluster: cfg.ClusterDNS}
 	}

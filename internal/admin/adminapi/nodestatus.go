@@ -41,6 +41,9 @@ type NodeStatus struct {
 	// ProxyProblem explains why Docker is not using this host's registry proxy. It is empty if the proxy works or is
 	// not set up.
 	ProxyProblem string `json:"proxy_problem,omitempty"`
+	// CertificateProblem describes a registry certificate that no longer matches the engine's hosts.toml files, and how
+	// to correct it. It is empty if there is none.
+	CertificateProblem string `json:"certificate_problem,omitempty"`
 	// NoUDP reports whether the node receives no UDP gossip even though it has discovered other members.
 	NoUDP bool `json:"no_udp,omitempty"`
 	// PinCount is the number of pins known to the node. NextPinExpiry identifies the next pin to expire, or is zero if

@@ -17,8 +17,9 @@ const pinExpiryNotice = 24 * time.Hour
 
 // checkEngine adds a warning for the most serious problem with the node's container engine, if there is one.
 //
-// Only two problems mark the farm as degraded: a broken proxy, and an engine that bypasses the node while a tag is
-// pinned. A stale digest for a pinned tag is only a notice, because it is normal until a deployment reaches the host.
+// Only three problems mark the farm as degraded: a broken proxy, an engine that bypasses the node while a tag is
+// pinned, and outdated certificate settings. A stale digest for a pinned tag is only a notice, because it is normal
+// until a deployment reaches the host.
 func (s *assessment) checkEngine(n *adminapi.NodeStatus) {
 	e := n.Engine
 	since := engineIdleSince(n)
@@ -29,6 +30,8 @@ func (s *assessment) checkEngine(n *adminapi.NodeStatus) {
 		s.warn(adminapi.WarnEngine, n.ID, n.ProxyProblem)
 	case e.NoMirror && n.PinCount > 0:
 		s.warn(adminapi.WarnEngine, n.ID, "the engine does not pull through Pullonce, so it ignores pins")
+	case n.CertificateProblem != "":
+		s.warn(adminapi.WarnEngine, n.ID, n.CertificateProblem)
 	case e.NoMirror:
 		s.notify(adminapi.WarnEngine, n.ID, "the engine does not pull through Pullonce")
 	case e.Error != "":

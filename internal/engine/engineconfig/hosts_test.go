@@ -1,6 +1,7 @@
 package engineconfig
 
 import (
+	"cmp"
 	"os"
 	"path/filepath"
 	"strings"
@@ -173,5 +174,35 @@ func TestHostsFileWithHeadersIsPrivate(t *testing.T) {
 		if got := info.Mode().Perm(); got != want {
 			t.Errorf("mode of hosts.toml copied from %q = %#o; want %#o", text, got, want)
 		}
+	}
+}
+
+// The agent's pod does not mount /etc/docker/certs.d, so it cannot tell whether settings from there are up to date.
+func TestPodReportsOutdatedCertificates(t *testing.T) {
+	const own, renamed, dockers = "first/ghcr.io/ca.crt", "first/ghcr.io/new.crt", "second/ghcr.io/ca.crt"
+	for name, c := range map[string]struct {
+		atSetup, later string // the only certificate
+		want           bool
+	}{
+		"none":            {},
+		"unchanged":       {atSetup: own, later: own},
+		"Docker's CA":     {atSetup: dockers, later: dockers},
+		"added":           {later: own, want: true},
+		"renamed":         {atSetup: own, later: renamed, want: true},
+		"added to a copy": {atSetup: dockers, later: own, want: true},
+	} {
+		t.Run(name, func(t *testing.T) {
+			e, dir := twoHostsDirs(t, map[string]string{cmp.Or(c.atSetup, "unused"): "a"})
+			apply(t, e, mirror)
+			if c.atSetup != c.later {
+				must(t, os.Rename(filepath.Join(dir, cmp.Or(c.atSetup, "unused")), filepath.Join(dir, c.later)))
+			}
+
+			routes, err := HostsDir(e.Dir, "").Routes(t.Context(), mirror)
+			must(t, err)
+			if got := routes[1]; got.Registry != "ghcr.io" || got.NeedsSetup != c.want {
+				t.Errorf("route = %+v; want ghcr.io with NeedsSetup = %t", got, c.want)
+			}
+		})
 	}
 }

@@ -7,6 +7,7 @@ import (
 	"net"
 	"net/http"
 	"path/filepath"
+	"strings"
 	"sync"
 	"sync/atomic"
 
@@ -52,12 +53,21 @@ func (h hostsTree) fileProber(m Mirror) prober {
 	return prober{
 		expect: func(registry string) Route {
 			r := h.route(Route{Registry: registry, Coverage: ThroughFarm, Reason: "according to its hosts.toml"}, m)
-			r.NeedsSetup = r.Coverage == BypassesFarm // stale copied settings cannot be detected from a pod
+			if r.Coverage != BypassesFarm && h.mayBeCopiedFromElsewhere(registry) {
+				r.NeedsSetup = false
+			}
 			return r
 		},
 		probe:    func(_ context.Context, m Mirror, registry string) error { return h.check(m, registry) },
 		settings: func(registry string) registrySettings { return h.settings(m, registry, httpproxy.Config{}) },
 	}
+}
+
+// mayBeCopiedFromElsewhere reports whether a registry's hosts.toml has settings from another directory, such as
+// /etc/docker/certs.d. A pod may be unable to read that directory, and would then consider the settings outdated.
+func (h hostsTree) mayBeCopiedFromElsewhere(registry string) bool {
+	file, _ := read(h.path(registry))
+	return strings.HasPrefix(file.Text, copyHeader) && certificateSettings(filepath.Dir(h.path(registry))) == ""
 }
 
 // checkReadsDir returns ErrInactive unless containerd reads e.Dir. To test this, it configures a dummy registry in

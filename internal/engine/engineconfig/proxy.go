@@ -237,14 +237,12 @@ func (e Engine) proxiedRegistry(
 	}
 
 	hostsToml := info.hosts(e).path(name)
-	dir := filepath.Dir(hostsToml)
 	hosts, err := readTLSSettings(hostsToml, name, name, m)
 	if err != nil {
 		return registry, err
 	}
 
-	clientCertificates, _ := filepath.Glob(filepath.Join(dir, "*.cert"))
-	authorities, _ := filepath.Glob(filepath.Join(dir, "*.crt"))
+	clientCertificates, _ := filepath.Glob(filepath.Join(filepath.Dir(hostsToml), "*.cert"))
 	for _, host := range hosts {
 		if host.SkipVerify {
 			return registry, fmt.Errorf("%s sets skip_verify", hostsToml)
@@ -252,15 +250,15 @@ func (e Engine) proxiedRegistry(
 		if host.Client != nil {
 			clientCertificates = append(clientCertificates, hostsToml)
 		}
-		authorities = append(authorities, host.authorities(dir)...)
 	}
 	if len(clientCertificates) > 0 {
 		return registry, fmt.Errorf("connections to the registry use a client "+
 			"certificate from %s", clientCertificates[0])
 	}
 
-	slices.Sort(authorities)
-	for _, path := range slices.Compact(authorities) {
+	authorities := DockerCAFiles(dockerproxy.Config{Node: m.Address, CertsDir: dockerHostsDir(e)}, name)
+	registry.CAFiles = dockerproxy.StatFiles(authorities)
+	for _, path := range authorities {
 		file, err := read(path)
 		if err != nil {
 			return registry, err
@@ -269,6 +267,22 @@ func (e Engine) proxiedRegistry(
 	}
 
 	return registry, nil
+}
+
+// DockerCAFiles is a [dockerproxy.CAFinder]. It lists the *.crt files in the registry's directory, and the CAs that the
+// directory's hosts.toml specifies for the registry. It ignores a directory or hosts.toml that it cannot read.
+func DockerCAFiles(c dockerproxy.Config, registry string) []string {
+	hostsToml := hostsTree{configPath: c.CertsDir}.path(registry)
+	dir := filepath.Dir(hostsToml)
+
+	paths, _ := filepath.Glob(filepath.Join(dir, "*.crt"))
+	hosts, _ := readTLSSettings(hostsToml, registry, registry, Mirror{Address: c.Node})
+	for _, host := range hosts {
+		paths = append(paths, pathsIn(host.CA, dir)...)
+	}
+
+	slices.Sort(paths)
+	return slices.Compact(paths)
 }
 
 // tlsSettings holds the TLS settings for one host in a hosts.toml.
@@ -303,18 +317,6 @@ func readTLSSettings(path, registry, host string, m Mirror) (all []tlsSettings, 
 		all = append(all, root)
 	}
 	return all, err
-}
-
-// authorities returns the paths in s.CA, resolving relative paths against dir.
-func (s tlsSettings) authorities(dir string) (paths []string) {
-	for _, value := range asList(s.CA) {
-		if path, ok := value.(string); ok && filepath.IsAbs(path) {
-			paths = append(paths, path)
-		} else if ok {
-			paths = append(paths, filepath.Join(dir, path))
-		}
-	}
-	return paths
 }
 
 // isInsecure reports whether insecure-registries matches a registry's name or address.

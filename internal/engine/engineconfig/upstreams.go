@@ -256,7 +256,7 @@ func (h hostsTree) settings(m Mirror, registry string, proxy httpproxy.Config) r
 
 		all, _ := readTLSSettings(filepath.Join(dir, hostsFile), registry, host, m)
 		for _, one := range all {
-			if paths := one.authorities(dir); len(paths) > 0 {
+			if paths := pathsIn(one.CA, dir); len(paths) > 0 {
 				return paths[0]
 			}
 		}

@@ -425,3 +425,20 @@ func TestEngineGrantIsScopedToRepository(t *testing.T) {
 		}
 	}, testfarm.MirrorCredentials)
 }
+
+// A certificate that is added after setup has no effect, because hosts.toml does not list it.
+func TestStatusWarnsAboutUnlistedCertificate(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		const dir = "etc/containerd/certs.d/ghcr.io/"
+		f := testfarm.RolloutFarm(t, 1, func(_ int, c *node.Config) {
+			c.HostFiles = fstest.MapFS{
+				dir + "hosts.toml": {Data: []byte(`[host."http://` + c.Registry.Listen[0] + `"]`)},
+				dir + "ca.crt":     {},
+			}
+		})
+
+		if got := testfarm.WarningsOf(t, f, adminapi.WarnEngine); !strings.Contains(got, "ca.crt") {
+			t.Errorf("warnings = %s; want one about ca.crt", got)
+		}
+	})
+}
