@@ -15,6 +15,7 @@ import (
 	"golang.org/x/net/http/httpproxy"
 
 	"github.com/pullonce/pullonce/internal/engine/dockerproxy"
+	"github.com/pullonce/pullonce/internal/engine/engineconfig"
 )
 
 // newProxy returns the hidden command "p2pd proxy", which p2pd-proxy.service runs.
@@ -44,7 +45,8 @@ func runProxy(ctx context.Context, stderr io.Writer) error {
 		if socket, ok := listener.(*net.TCPListener); ok {
 			const root = 0
 			log := slog.New(slog.NewJSONHandler(stderr, nil))
-			return dockerproxy.New(dockerproxy.Dir, *httpproxy.FromEnvironment(), log).Serve(ctx, socket, root, hangups)
+			proxy := dockerproxy.New(dockerproxy.Dir, *httpproxy.FromEnvironment(), engineconfig.DockerCAFiles, log)
+			return proxy.Serve(ctx, socket, root, hangups)
 		}
 	}
 

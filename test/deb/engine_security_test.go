@@ -90,6 +90,7 @@ func TestSetupPreservesEngineSecurity(t *testing.T) {
 				e.checkProxyIntercepts(t)
 				e.host.run("! grep " + hubAlias + " /etc/p2pd-proxy/proxy.json") // the entry for docker.io covers it
 				e.checkState(t, "proxy", "true", all)
+				e.checkProxyKeepsPinsAndBlocks(t)
 				e.checkState(t, "proxy and node stopped", "systemctl stop p2pd", nil)
 				e.host.run("systemctl reset-failed docker; " + proxyOn + " --undo")
 			}
@@ -262,6 +263,28 @@ func (e *attackedEngine) checkProxyIntercepts(t *testing.T) {
 
 	u.checkDownloads(t, 1)
 	e.host.until(u.Layers[0].Digest.Hex(), "find /var/lib/p2pd/ -type f")
+}
+
+// checkProxyKeepsPinsAndBlocks checks that a forged certificate does not make the proxy connect Docker directly to the
+// registry. An attacker could let those connections through, and Docker would then ignore pins and blocks.
+func (e *attackedEngine) checkProxyKeepsPinsAndBlocks(t *testing.T) {
+	h := e.host
+	h.run("mkdir -p /etc/docker/certs.d/ghcr.io") // setup has created this directory for Docker Hub
+
+	for name, registry := range e.registries {
+		pinned, blocked := e.addPublic(t, name), e.addPublic(t, name)
+		h.run("p2pctl warm --pin " + pinned.name)
+		e.seed++
+		addImage(t, registry, pinned.repo, "1", e.seed)
+		h.run("docker pull " + blocked.name + " && docker rmi " + blocked.name)
+		h.run("p2pctl block --reason vulnerable " + blocked.name)
+
+		e.impostor.switchTo(attack{ports: []int{registryPort}})
+		h.mustPrint("! docker pull "+e.addPublic(t, name).name, "registry proxy: tls: failed to verify certificate")
+		h.mustPrint("docker pull "+pinned.name, pinned.Digest.String())
+		h.mustPrint("! docker pull "+blocked.name, "vulnerable")
+		e.impostor.switchTo(attack{})
+	}
 }
 
 // checkRejectsImpostor checks that pulls and builds fail without sending any request when an attacker impersonates the

@@ -36,11 +36,12 @@ type Proxy struct {
 	log          *slog.Logger
 }
 
-// New returns a Proxy configured from the files in dir. parent holds dockerd's original proxy settings.
+// New returns a Proxy configured from the files in dir. parent holds dockerd's original proxy settings. The Proxy calls
+// findCAs if a registry's certificate has an unknown CA.
 //
 // New never fails, because dockerd cannot reach any registry without its proxy. If the files cannot be loaded, New logs
 // the error, and the Proxy tunnels all connections except those to the hosted registry, which it rejects.
-func New(dir string, parent httpproxy.Config, log *slog.Logger) *Proxy {
+func New(dir string, parent httpproxy.Config, findCAs CAFinder, log *slog.Logger) *Proxy {
 	cfg, configErr := ReadConfig(dir)
 	certificate, certificateErr := cfg.ReadCertificate(dir)
 	p := &Proxy{
@@ -65,7 +66,7 @@ func New(dir string, parent httpproxy.Config, log *slog.Logger) *Proxy {
 	p.hosted = p.newHosted(cfg.Node)
 	p.routers = map[string]*router{}
 	for name := range cfg.Registries {
-		p.routers[Address(name)] = p.newRouter(cfg, name)
+		p.routers[Address(name)] = p.newRouter(cfg, name, findCAs)
 	}
 	return p
 }
@@ -169,7 +170,14 @@ func (p *Proxy) intercept(ctx context.Context, client net.Conn, handler http.Han
 	listener := singleConnListener{conns: make(chan net.Conn, 1), addr: client.LocalAddr()}
 	listener.conns <- tls.Server(client, p.tls)
 
-	server := p.newServer(ctx, handler)
+	// Serve returns as soon as a handler hijacks the connection, but the caller must not close it yet.
+	var requests sync.WaitGroup
+	defer requests.Wait()
+	server := p.newServer(ctx, http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		requests.Add(1)
+		defer requests.Done()
+		handler.ServeHTTP(w, r)
+	}))
 	server.ConnState = func(_ net.Conn, state http.ConnState) {
 		if state == http.StateClosed || state == http.StateHijacked {
 			close(listener.conns)

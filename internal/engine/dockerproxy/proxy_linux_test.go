@@ -3,6 +3,9 @@ package dockerproxy_test
 import (
 	"cmp"
 	"context"
+	"crypto/ecdsa"
+	"crypto/elliptic"
+	"crypto/rand"
 	"crypto/tls"
 	"crypto/x509"
 	"encoding/json"
@@ -21,10 +24,12 @@ import (
 	"syscall"
 	"testing"
 	"time"
+	"unicode"
 
 	"golang.org/x/net/http/httpproxy"
 
 	"github.com/pullonce/pullonce/internal/engine/dockerproxy"
+	"github.com/pullonce/pullonce/internal/engine/engineconfig"
 	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/test/process"
 )
@@ -180,7 +185,7 @@ func (f *fixture) start(t *testing.T) *http.Transport {
 	t.Helper()
 	listener, err := net.ListenTCP("tcp4", &net.TCPAddr{IP: net.IPv4(127, 0, 0, 1)})
 	check(t, err)
-	proxy := dockerproxy.New(f.dir, f.parent, slog.New(slog.NewTextHandler(&f.log, nil)))
+	proxy := dockerproxy.New(f.dir, f.parent, engineconfig.DockerCAFiles, slog.New(slog.NewTextHandler(&f.log, nil)))
 	proxy.MaxReloadWait = cmp.Or(f.maxReloadWait, proxy.MaxReloadWait)
 
 	ctx, cancel := context.WithCancel(t.Context())
@@ -432,26 +437,113 @@ func TestProxyKeepsUsingNodeAfterErrorOrDelay(t *testing.T) {
 	}
 }
 
-// If the proxy cannot verify a registry for which Docker has its own CA certificate, the proxy switches to a tunnel so
-// that Docker can verify the registry.
-func TestProxyTunnelsWhenOnlyDockerTrustsRegistryCA(t *testing.T) {
-	f := newFixture(t)
+// withUnknownCA configures the proxy as if setup had found the current CA files, none of which has the registry's CA.
+func (f *fixture) withUnknownCA(t *testing.T) {
+	t.Helper()
 	config, err := dockerproxy.ReadConfig(f.dir)
 	check(t, err)
-	config.Registries[mirrored] = dockerproxy.Registry{}
+	config.Registries[mirrored] = dockerproxy.Registry{
+		CAFiles: dockerproxy.StatFiles(engineconfig.DockerCAFiles(config, mirrored)),
+	}
+
 	encoded, err := json.Marshal(config)
 	check(t, err)
 	f.write(t, dockerproxy.ConfigFile, encoded)
+}
+
+// If the proxy cannot verify a registry, it lets Docker do so only if the operator has added or replaced a CA since
+// setup. Otherwise, an attacker could bypass pins and blocks by presenting any certificate (P16).
+func TestProxyTunnelsOnlyIfCAChangedSinceSetup(t *testing.T) {
+	type files map[string]string
+	const hostsFile, named = mirrored + "/hosts.toml", `ca = "../own.pem"`
+
+	for name, c := range map[string]struct {
+		atSetup, later files
+		wantTunnel     bool
+	}{
+		"no directory":       {},
+		"only hosts.toml":    {atSetup: files{hostsFile: ""}},
+		"unchanged CAs":      {atSetup: files{mirrored + "/ca.crt": "a", hostsFile: named, "own.pem": "a"}},
+		"missing named CA":   {later: files{hostsFile: named}},
+		"invalid hosts.toml": {later: files{hostsFile: "["}},
+		"CA for a mirror":    {later: files{hostsFile: "[host.'mirror.test']\n" + named, "own.pem": "a"}},
+		"added CA":           {later: files{mirrored + "/ca.crt": "a"}, wantTunnel: true},
+		"added named CA":     {atSetup: files{"own.pem": "a"}, later: files{hostsFile: named}, wantTunnel: true},
+		"replaced CA": {
+			atSetup:    files{mirrored + "/ca.crt": "a"},
+			later:      files{mirrored + "/ca.crt": "b"},
+			wantTunnel: true,
+		},
+		"replaced named CA": {
+			atSetup:    files{hostsFile: named, "own.pem": "a"},
+			later:      files{"own.pem": "b"},
+			wantTunnel: true,
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			f := newFixture(t)
+			for name, text := range c.atSetup {
+				f.write(t, name, []byte(text))
+				check(t, os.Chtimes(filepath.Join(f.dir, name), time.Time{}, time.Now().Add(-time.Hour)))
+			}
+			f.withUnknownCA(t)
+			client := f.start(t)
+			for name, text := range c.later {
+				f.write(t, name, []byte(text))
+			}
+
+			const path = "/v2/a/manifests/1"
+			want := "node " + path + "?ns=example.com token"
+			if c.wantTunnel {
+				want = "registry " + path + " token"
+			}
+			mustServe(t, client, "GET", "https://example.com/v2/", "", "") // the proxy sees the unknown CA
+			mustServe(t, client, "GET", "https://"+mirrored+path, "", want)
+		})
+	}
+}
+
+// Docker prints only the status line of a failed HEAD request.
+func TestProxyReportsUnknownCAInStatusLine(t *testing.T) {
+	f := newFixture(t)
+	f.withUnknownCA(t)
 	client := f.start(t)
 
-	// While Docker has no CA certificate for the registry, the proxy keeps sending pulls to the node.
-	const path = "/v2/a/manifests/1"
-	mustServe(t, client, "GET", "https://example.com/v2/", "", "")
-	mustServe(t, client, "GET", "https://"+mirrored+path, "", "node "+path+"?ns=example.com token")
+	for _, method := range []string{"HEAD", "GET"} {
+		response, body, err := send(client, method, "https://example.com/v2/503/manifests/1", pullAccept)
+		check(t, err)
+		for _, want := range []string{"unknown authority", "p2pctl setup docker --proxy"} {
+			isInBody := method == "HEAD" || strings.Contains(body, want)
+			if response.StatusCode != http.StatusBadGateway || !strings.Contains(response.Status, want) || !isInBody {
+				t.Errorf("%s = %s, %q; want 502 with %q in the status line and body", method, response.Status, body, want)
+			}
+		}
+	}
+}
 
-	f.write(t, mirrored+"/ca.crt", nil)
-	mustServe(t, client, "GET", "https://example.com/v2/", "", "")
-	if isIntercepted(mustServe(t, client, "GET", "https://example.com/v2/", "", "registry /v2/ token")) {
-		t.Error("proxy intercepted TLS after a CA certificate was added; want a tunnel")
+// A new CA file is no reason to tunnel after other certificate errors. Their text can contain names that an attacker
+// chose, so it must not reach the operator's terminal unescaped.
+func TestProxyReportsInvalidCertificate(t *testing.T) {
+	for want, template := range map[string]*x509.Certificate{
+		"has expired":  {DNSNames: []string{mirrored}, NotAfter: time.Now().Add(-time.Hour)},
+		"is valid for": {DNSNames: []string{"a\r\nServed: forged\x1b[2J"}, NotAfter: time.Now().Add(time.Hour)},
+	} {
+		key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
+		check(t, err)
+		signed, err := x509.CreateCertificate(rand.Reader, template, template, key.Public(), key)
+		check(t, err)
+
+		f := newFixture(t)
+		f.registry.TLS.Certificates[0] = tls.Certificate{Certificate: [][]byte{signed}, PrivateKey: key}
+		f.write(t, mirrored+"/ca.crt", []byte("new"))
+		client := f.start(t)
+
+		status := mustServe(t, client, "HEAD", "https://example.com/v2/503/manifests/1", pullAccept, "").Status
+		if !strings.Contains(status, want) || strings.ContainsFunc(status, unicode.IsControl) {
+			t.Errorf("status = %q; want %q and no control characters", status, want)
+		}
+
+		const path = "/v2/a/manifests/1"
+		mustServe(t, client, "GET", "https://"+mirrored+path, "", "node "+path+"?ns=example.com token")
 	}
 }

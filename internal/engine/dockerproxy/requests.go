@@ -1,10 +1,14 @@
 package dockerproxy
 
 import (
+	"bytes"
 	"cmp"
 	"context"
+	"crypto/tls"
 	"encoding/json"
 	"errors"
+	"fmt"
+	"io"
 	"log/slog"
 	"net/http"
 	"net/http/httputil"
@@ -60,11 +64,46 @@ func (p *Proxy) writeError(w http.ResponseWriter, r *http.Request, err error) {
 	if !errors.Is(err, context.Canceled) {
 		p.log.Warn("request failed", slog.String("host", r.Host), slog.Any("error", err))
 	}
-	entry := map[string]string{"code": "UNAVAILABLE", "message": "registry proxy: " + err.Error()}
+
+	message := "registry proxy: " + err.Error()
+	if isUnknownCA(err) {
+		message += "; if you have given Docker this registry's CA, run sudo p2pctl setup docker --proxy again"
+	}
+	entry := map[string]string{"code": "UNAVAILABLE", "message": message}
+	body, _ := json.Marshal(map[string]any{"errors": []any{entry}}) // encoding strings cannot fail
+
 	w.Header().Set("Content-Type", "application/json")
 	w.Header().Set("Connection", "close") // make dockerd reconnect, so the proxy can switch to a tunnel
+	if _, ok := errors.AsType[*tls.CertificateVerificationError](err); ok && writeWithReason(w, r, message, body) {
+		return
+	}
 	w.WriteHeader(http.StatusBadGateway)
-	_ = json.NewEncoder(w).Encode(map[string]any{"errors": []any{entry}})
+	_, _ = w.Write(body)
+}
+
+// writeWithReason sends a 502 response with reason in its status line, which is all that Docker displays for a HEAD
+// request. It escapes reason, which can contain names from an attacker's certificate. net/http does not support custom
+// status lines, so writeWithReason takes over the connection. It returns false if that fails.
+func writeWithReason(w http.ResponseWriter, r *http.Request, reason string, body []byte) bool {
+	header := w.Header()
+	conn, _, err := http.NewResponseController(w).Hijack()
+	if err != nil {
+		return false
+	}
+	defer func() { _ = conn.Close() }()
+
+	response := http.Response{
+		ProtoMajor:    1,
+		ProtoMinor:    1,
+		StatusCode:    http.StatusBadGateway,
+		Status:        fmt.Sprintf("Bad Gateway: %+.500q", reason),
+		Header:        header,
+		ContentLength: int64(len(body)),
+		Body:          io.NopCloser(bytes.NewReader(body)),
+		Request:       r,
+	}
+	_ = response.Write(conn) // fails only if dockerd has disconnected
+	return true
 }
 
 // newHosted returns a handler that forwards requests for the hosted registry to the node. It sets the Host header to

@@ -5,11 +5,8 @@ import (
 	"crypto/tls"
 	"crypto/x509"
 	"errors"
-	"io/fs"
 	"log/slog"
 	"net/http"
-	"os"
-	"path/filepath"
 	"regexp"
 	"strings"
 	"sync/atomic"
@@ -25,8 +22,8 @@ import (
 // A router handles the requests for one mirrored registry. It sends each request either to the node or directly to the
 // registry.
 type router struct {
-	name       string // registry name, such as docker.io
-	certsDir   string // dockerd's CA directory for the registry
+	name       string      // registry name, such as docker.io
+	hasNewCA   func() bool // reports whether dockerd has a CA file that was added or changed after setup
 	node       *nodeWatch
 	toNode     http.RoundTripper
 	toRegistry http.RoundTripper
@@ -37,7 +34,7 @@ type router struct {
 	logFallback  rate.Sometimes
 }
 
-func (p *Proxy) newRouter(cfg Config, name string) *router {
+func (p *Proxy) newRouter(cfg Config, name string, findCAs CAFinder) *router {
 	toNode, toRegistry := newTransport(), newTransport()
 	toNode.ResponseHeaderTimeout = timing.ProxyNodeWait
 	toRegistry.DialContext = p.dialer.dial
@@ -53,7 +50,7 @@ func (p *Proxy) newRouter(cfg Config, name string) *router {
 
 	return &router{
 		name:        name,
-		certsDir:    filepath.Join(cfg.CertsDir, name),
+		hasNewCA:    func() bool { return cfg.Registries[name].lacksAny(findCAs(cfg, name)) },
 		node:        p.node,
 		toNode:      toNode,
 		toRegistry:  toRegistry,
@@ -107,21 +104,26 @@ func (t *router) recordFallback(reason string) {
 
 func (t *router) sendToRegistry(r *http.Request) (*http.Response, error) {
 	response, err := t.toRegistry.RoundTrip(r)
-	if _, isUnknownCA := errors.AsType[x509.UnknownAuthorityError](err); isUnknownCA || err == nil {
-		t.sawUnknownCA.Store(isUnknownCA)
+	if isUnknownCA(err) || err == nil {
+		t.sawUnknownCA.Store(err != nil)
 	}
 	return response, err
+}
+
+func isUnknownCA(err error) bool {
+	_, ok := errors.AsType[x509.UnknownAuthorityError](err)
+	return ok
 }
 
 // mustTunnel reports whether to tunnel a connection so that dockerd can verify the registry's certificate itself. This
 // is necessary when only dockerd trusts the registry's CA, because the operator added it after the proxy was set up.
 // The proxy does not load dockerd's CA files, which may be readable only by root.
+//
+// A certificate error alone must never cause a tunnel. An attacker on the network path could otherwise make dockerd
+// bypass pins and blocks.
 func (t *router) mustTunnel(ctx context.Context) bool {
-	if !t.sawUnknownCA.Load() {
+	if !t.sawUnknownCA.Load() || !t.hasNewCA() {
 		return false
-	}
-	if _, err := os.Stat(t.certsDir); errors.Is(err, fs.ErrNotExist) {
-		return false // dockerd would also reject the certificate, so try the node's cache
 	}
 
 	ctx, cancel := context.WithTimeout(ctx, pingTimeout)
@@ -136,11 +138,10 @@ func (t *router) mustTunnel(ctx context.Context) bool {
 		_ = response.Body.Close()
 	}
 
-	_, isUnknownCA := errors.AsType[x509.UnknownAuthorityError](err)
-	if isUnknownCA {
+	if isUnknownCA(err) {
 		t.recordFallback("the proxy does not trust the registry's CA: run p2pctl setup docker --proxy")
 	}
-	return isUnknownCA
+	return isUnknownCA(err)
 }
 
 // forNode returns a copy of r addressed to the node. Like containerd, it passes the registry name in the ns query
