@@ -22,11 +22,11 @@ const dropInHeader = `# Written by p2pctl setup. Each entry replaces the entry w
 
 // unmirroredReason explains why Podman and CRI-O cannot use the node as a mirror for registry, or returns "".
 func unmirroredReason(e Engine, registry string) string {
-	switch {
-	case strings.Contains(registry, ":"):
+	if strings.Contains(registry, ":") {
 		return "this engine cannot use the mirror for a registry whose name includes a port"
-	case needsLookaside(e, registry):
-		return "policy.json requires GPG signatures, which the engine cannot find through a mirror"
+	}
+	if policy := gpgPolicy(e, registry); policy != "" {
+		return policy + " requires GPG signatures, which the engine cannot find through a mirror"
 	}
 	return ""
 }
@@ -247,6 +247,15 @@ func (e Engine) CheckPodmanRegistries(response []byte, m Mirror) error {
 		}
 	}
 	return nil
+}
+
+// reloadActiveCRIO makes a running CRI-O read the files that it shares with Podman.
+func reloadActiveCRIO(ctx context.Context) error {
+	if !isActive(ctx, "crio") {
+		return nil
+	}
+	_, err := output(ctx, "systemctl", "reload", "crio")
+	return err
 }
 
 // checkCRIO returns nil if CRI-O is running. CRI-O does not report its mirrors.

@@ -34,3 +34,28 @@ func TestPodmanErrorsNameOverridingFile(t *testing.T) {
 		}
 	}
 }
+
+// CRI-O shares Podman's files, but reads them only when it starts or reloads.
+func TestPodmanSetupReloadsActiveCRIO(t *testing.T) {
+	for isActive, want := range map[bool]string{false: "", true: "reload crio\nreload crio\n"} {
+		bin := t.TempDir()
+		t.Setenv("PATH", bin)
+		log := filepath.Join(bin, "calls")
+		script := fmt.Sprintf("#!/bin/sh\nif [ $1 = is-active ]; then %t; else echo $* >>%s; fi", isActive, log)
+		must(t, os.WriteFile(filepath.Join(bin, "systemctl"), []byte(script), 0o755))
+
+		e := Engines()[slices.IndexFunc(Engines(), func(e Engine) bool { return e.Name == "podman" })]
+		fake, _ := engineWith(t, "podman", "registries.conf", "")
+		e.Dir = fake.Dir
+		e.inspect = fake.inspect
+
+		for range 2 { // the second run changes nothing
+			apply(t, e, mirror)
+		}
+		undo(t, e)
+
+		if got, _ := read(log); got.Text != want {
+			t.Errorf("systemctl calls with CRI-O active = %t: %q; want %q", isActive, got.Text, want)
+		}
+	}
+}

@@ -149,6 +149,8 @@ type Engine struct {
 	plannedProxy *dockerproxy.Config
 	// beforeUndo runs before Undo or a rollback writes a file that needs a reload. It may be nil.
 	beforeUndo func(context.Context, Engine, Change) error
+	// reloadOthers reloads any other engine that reads the same files. It may be nil.
+	reloadOthers func(context.Context) error
 	// restart is the shell command that applies snapshotter changes, or "" if fast start is unsupported.
 	restart string
 	record  string // undo record file name; defaults to recordFile
@@ -184,13 +186,14 @@ func Engines() []Engine {
 			restart:  "systemctl restart containerd",
 		},
 		{
-			Name:     "podman",
-			Dir:      "/etc/containers",
-			plan:     planRegistries,
-			planUndo: undoRegistries,
-			check:    checkPodman,
-			inspect:  inspectRegistries,
-			images:   clientImages,
+			Name:         "podman",
+			Dir:          "/etc/containers",
+			plan:         planRegistries,
+			planUndo:     undoRegistries,
+			check:        checkPodman,
+			inspect:      inspectRegistries,
+			images:       clientImages,
+			reloadOthers: reloadActiveCRIO,
 		},
 		{
 			Name:     "crio",
@@ -316,6 +319,12 @@ func needReload(changes []Change) bool {
 }
 
 func (e Engine) reload(ctx context.Context) error {
+	if e.reloadOthers != nil {
+		if err := e.reloadOthers(ctx); err != nil {
+			return err
+		}
+	}
+
 	if e.Reload == "" {
 		return nil // don't run sh, which is missing from the node's container image
 	}

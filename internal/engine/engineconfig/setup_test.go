@@ -21,6 +21,7 @@ func engineWith(t *testing.T, name, file, text string) (e Engine, path string) {
 	e.Dir = t.TempDir()
 	e.Reload = ""
 	e.beforeUndo = nil
+	e.reloadOthers = nil
 
 	e.check = func(context.Context, Engine, Mirror) error { return nil }
 	e.inspect = func(context.Context, Engine, Mirror) (prober, error) {

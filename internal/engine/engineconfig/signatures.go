@@ -65,15 +65,28 @@ func planSignatures(e Engine, m Mirror, registries []string) (Change, error) {
 	return c, err
 }
 
-// needsLookaside reports whether policy.json requires GPG signatures for images from registry. GPG signatures are
-// stored outside the registry and looked up by image path. A mirror changes that path, so the lookup would fail.
-func needsLookaside(e Engine, registry string) bool {
+// gpgPolicy returns the path of a signature policy that requires GPG signatures for images from registry, or "" if
+// there is none. It includes CRI-O's policies even for Podman, because the two engines share their mirrors.
+func gpgPolicy(e Engine, registry string) string {
+	crio := filepath.Join(filepath.Dir(e.Dir), "crio")
+	paths, _ := filepath.Glob(filepath.Join(crio, "policies", "*.json")) // one for each Kubernetes namespace
+	for _, path := range append(paths, filepath.Join(crio, "policy.json"), filepath.Join(e.Dir, "policy.json")) {
+		if needsLookaside(path, registry) {
+			return path
+		}
+	}
+	return ""
+}
+
+// needsLookaside reports whether the policy at path requires GPG signatures for images from registry. GPG signatures
+// are stored outside the registry and looked up by image path. A mirror changes that path, so the lookup would fail.
+func needsLookaside(path, registry string) bool {
 	type requirement struct{ Type string }
 	var policy struct {
 		Default    []requirement
 		Transports struct{ Docker map[string][]requirement }
 	}
-	file, _ := read(filepath.Join(e.Dir, "policy.json"))
+	file, _ := read(path)
 	_ = json.Unmarshal([]byte(file.Text), &policy) // without a valid policy, the engine pulls nothing
 
 	scopes := policy.Transports.Docker

@@ -1,6 +1,7 @@
 package engineconfig
 
 import (
+	"os"
 	"path/filepath"
 	"strings"
 	"testing"
@@ -40,6 +41,26 @@ func TestSetupSkipsGPGSignedRegistry(t *testing.T) {
 		file, _ := read(dropInOf(e))
 		if strings.Contains(file.Text, "ghcr.io") || !strings.Contains(file.Text, "docker.io") {
 			t.Errorf("with policy %s, %s = %q; want only docker.io", policy, filepath.Base(dropInOf(e)), file.Text)
+		}
+	}
+}
+
+// CRI-O has its own policy files, but shares its mirrors with Podman.
+func TestSetupSkipsRegistryThatCRIORequiresGPGFor(t *testing.T) {
+	const policy = `{"default": [{"type": "reject"}], "transports": {"docker": {"ghcr.io": [{"type": "signedBy"}]}}}`
+	for _, engine := range []string{"podman", "crio"} {
+		for _, name := range []string{"../crio/policy.json", "../crio/policies/production.json"} {
+			e, path := engineWith(t, engine, name, policy)
+			apply(t, e, mirror)
+
+			file, _ := read(dropInOf(e))
+			if strings.Contains(file.Text, "ghcr.io") || !strings.Contains(file.Text, "docker.io") {
+				t.Errorf("setup %s with GPG in %s wrote %q; want only docker.io", engine, name, file.Text)
+			}
+			if reason := unmirroredReason(e, "ghcr.io"); !strings.Contains(reason, path) {
+				t.Errorf("reason for skipping ghcr.io = %q; want it to mention %s", reason, path)
+			}
+			must(t, os.Remove(path))
 		}
 	}
 }
