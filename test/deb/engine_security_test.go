@@ -277,10 +277,15 @@ func (e *attackedEngine) checkProxyKeepsPinsAndBlocks(t *testing.T) {
 		e.seed++
 		addImage(t, registry, pinned.repo, "1", e.seed)
 		h.run("docker pull " + blocked.name + " && docker rmi " + blocked.name)
-		h.run("p2pctl block --reason vulnerable " + blocked.name)
+		h.run("p2pctl image block --reason vulnerable " + blocked.name)
 
 		e.impostor.switchTo(attack{ports: []int{registryPort}})
-		h.mustPrint("! docker pull "+e.addPublic(t, name).name, "registry proxy: tls: failed to verify certificate")
+		out := h.run("! docker pull " + e.addPublic(t, name).name + " 2>&1")
+		mayShowMirrorError := name == "docker.io" // Docker tries the mirror before the proxy
+		if !mayShowMirrorError && !strings.Contains(out, "registry proxy: tls: failed to verify certificate") {
+			t.Errorf("pull of an uncached image printed %q; want the certificate error", out)
+		}
+
 		h.mustPrint("docker pull "+pinned.name, pinned.Digest.String())
 		h.mustPrint("! docker pull "+blocked.name, "vulnerable")
 		e.impostor.switchTo(attack{})

@@ -173,13 +173,13 @@ func TestPodmanPullsUnsignedImageDuringOutage(t *testing.T) {
 echo 'docker: {docker.io/team: {use-sigstore-attachments: true}}' >registries.d/team.yaml
 echo '{"default": [{"type": "insecureAcceptAnything"}]}' >policy.json`)
 
-	const pull = "podman pull docker.io/team/app:1 && podman rmi docker.io/team/app:1"
+	const pull = "PATH=$REAL; podman pull docker.io/team/app:1 && podman rmi docker.io/team/app:1"
 	s.run("p2pctl setup podman --reload-timeout 3m; " + pull)
 
 	s.w.hub.MustFault(hub.Fault{Do: hub.Down})
 	s.run(pull)
 
-	s.run(`cd /etc/containers; openssl ecparam -name prime256v1 -genkey | openssl ec -pubout >key.pub
-echo '{"default": [{"type": "sigstoreSigned", "keyPath": "/etc/containers/key.pub"}]}' >policy.json
-podman pull docker.io/team/app:1 2>&1 | tee /dev/stderr | grep -q 'no signature exists'`)
+	s.run(`PATH=$REAL
+echo '{"default": [{"type": "sigstoreSigned", "keyPath": "/dev/null"}]}' >/etc/containers/policy.json
+podman pull docker.io/team/app:1 2>&1 | tee output; grep -q 'no signature exists' output`)
 }
