@@ -45,7 +45,7 @@ type impostor struct {
 
 func newImpostor(t *testing.T) *impostor {
 	t.Helper()
-	untrusted, _, err := hub.SelfSigned("impostor.example")
+	untrusted, _, err := hub.SelfSigned(hubAlias, "auth.docker.io", "ghcr.io") // only the CA is wrong
 	check(t, err)
 
 	im := &impostor{untrusted: untrusted}
