@@ -34,24 +34,32 @@ type pullReports struct {
 	names   *resolver
 	work    sharedRequests
 	started *recent.Set[cacheKey] // manifests for which this node recently started a report
+	// turns allows one report at a time for each upstream, so that reports leave the request slots to client lookups.
+	turns map[string]chan struct{}
 }
 
 func newPullReports(names *resolver) *pullReports {
+	turns := map[string]chan struct{}{}
+	for name := range names.cfg.Upstreams {
+		if !slices.Contains(oci.BuiltinUpstreams(), name) {
+			turns[name] = make(chan struct{}, 1)
+		}
+	}
+
 	return &pullReports{
+		turns:   turns,
 		names:   names,
 		work:    sharedRequests{timeout: names.requests.timeout, limit: maxReports},
 		started: recent.NewSet[cacheKey](reportRetryInterval),
 	}
 }
 
-func acceptsReports(repo oci.Repository) bool {
-	return !slices.Contains(oci.BuiltinUpstreams(), repo.Upstream)
-}
+func (p *pullReports) isEnabled(repo oci.Repository) bool { return p.turns[repo.Upstream] != nil }
 
 // start reports in the background that the caller in ctx has pulled the manifest k. isOpen indicates that the manifest
 // is public or shared. If too many reports are in progress, start leaves the report to a later pull.
 func (p *pullReports) start(ctx context.Context, k cacheKey, isOpen bool) {
-	if !acceptsReports(k.repo) || p.started.Has(k) || p.names.policy.CheckBlocked(k.repo, k.ref.Digest) != nil {
+	if !p.isEnabled(k.repo) || p.started.Has(k) || p.names.policy.CheckBlocked(k.repo, k.ref.Digest) != nil {
 		return
 	}
 
@@ -113,24 +121,31 @@ func (p *pullReports) pullToken(ctx context.Context, repo oci.Repository) (upstr
 // send downloads the manifest k and discards it. If this node has recently downloaded the manifest or failed to report
 // it, send only returns that result. Repeating the error makes all nodes fail over to the same server.
 func (p *pullReports) send(ctx context.Context, k cacheKey, r requestAuth) error {
-	if !acceptsReports(k.repo) {
+	if !p.isEnabled(k.repo) {
 		return nil
 	}
+	if err, isRecent := p.names.downloads.Get(k); isRecent {
+		return err
+	}
+
+	turn := p.turns[k.repo.Upstream]
+	select {
+	case turn <- struct{}{}:
+		defer func() { <-turn }()
+	case <-ctx.Done():
+		return context.Cause(ctx)
+	}
+	if err, isRecent := p.names.downloads.Get(k); isRecent { // another report has finished in the meantime
+		return err
+	}
+
 	r.skipRejectionCache = true
 	r.likelyPrivate = r.credentials
-
-	_, err := share(ctx, p.names.requests, "report "+k.String(), func(ctx context.Context) (entry, error) {
-		if err, isRecent := p.names.downloads.Get(k); isRecent {
-			return entry{}, err
-		}
-
-		_, err := p.names.upstreams.tryIdentities(ctx, k, r, func(_ identity, c *upstream.Client) (entry, error) {
-			return p.names.getManifest(ctx, c, k)
-		})
-		if err != nil && !errors.Is(ctx.Err(), context.Canceled) {
-			p.names.downloads.SetFor(k, err, reportRetryInterval)
-		}
-		return entry{}, err
+	_, err := p.names.upstreams.tryIdentities(ctx, k, r, func(_ identity, c *upstream.Client) (entry, error) {
+		return p.names.getManifest(ctx, c, k)
 	})
+	if err != nil && ctx.Err() == nil {
+		p.names.downloads.SetFor(k, err, reportRetryInterval)
+	}
 	return err
 }

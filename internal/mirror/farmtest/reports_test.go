@@ -259,7 +259,9 @@ func TestReportIsNotSentForHeadOrStaleResponse(t *testing.T) {
 		f.wantGets("HEAD", 0, func() { f.request(http.MethodHead, "", f.Nodes...) })
 
 		fault := f.registry.MustFault(hub.Fault{Ref: "1", Do: hub.Status, Status: 503})
-		f.wantGets("stale pull", 0, func() { testfarm.WantStale(t, f.Nodes[1], f.repo.String()+"/manifests/1", f.index) })
+		f.wantGets("stale pull", 0, func() {
+			testfarm.WantStale(t, f.Nodes[1], f.repo.String()+"/manifests/1", f.index)
+		})
 
 		testfarm.NoError(t, f.registry.ClearFault(fault))
 		f.wantGets("pull after the outage", 1, func() { f.pull("", f.Nodes...) })
@@ -282,7 +284,7 @@ func TestReportFailureDoesNotAffectPulls(t *testing.T) {
 			testfarm.Test(t, func(t *testing.T) {
 				f := startPublicReportFarm(t, ownRegistry, 1, 2)
 				f.cacheLongAgo("")
-				fault.Kind = hub.Manifest
+				fault.Ref = f.index.Digest.String()
 				fault.Method = http.MethodGet
 				id := f.registry.MustFault(fault)
 
@@ -293,7 +295,7 @@ func TestReportFailureDoesNotAffectPulls(t *testing.T) {
 					time.Sleep(5 * time.Second)
 				}
 				if f.registry.Stats().Faulted == 0 {
-					t.Fatal("the fault affected no request; want it to affect the reports")
+					t.Fatal("the fault affected no request; want it to affect the report")
 				}
 
 				time.Sleep(2 * time.Minute) // let a hanging report time out
@@ -309,7 +311,7 @@ func TestReportIsRetriedAfterAnHour(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := startPublicReportFarm(t, ownRegistry, 1, 0)
 		f.cacheLongAgo("")
-		fault := f.registry.MustFault(hub.Fault{Kind: hub.Manifest, Method: "GET", Do: hub.Status, Status: 403})
+		fault := f.registry.MustFault(hub.Fault{Kind: hub.Manifest, Method: "GET", Do: hub.Status, Status: 404})
 		f.wantGets("failed report", 1, func() { f.pull("", f.Nodes...) })
 		testfarm.NoError(t, f.registry.ClearFault(fault))
 
@@ -329,5 +331,42 @@ func TestReportFailsOverToNextServer(t *testing.T) {
 
 		f.Network.Partition(f.ServerOfRepository(f.repo).Host, f.registry.Host)
 		f.wantGets("pull on all hosts", 1, func() { f.pull("", f.Nodes...) })
+	})
+}
+
+// Reports share the upstream's request slots with tag lookups, which serve a stale digest if they wait too long (P16).
+func TestReportsDoNotDelayTagLookups(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		f := newReportFarm(t, ownRegistry, false)
+		f.registry.SetPublic(f.repo.Path)
+		f.start(1, 0, func(c *node.Config) {
+			u := c.Mirror.Upstreams[ownRegistry]
+			u.Client.MaxConcurrent = 4
+			c.Mirror.Upstreams[ownRegistry] = u
+		})
+
+		var paths []string
+		for seed := range uint64(8) {
+			image := testfarm.RandomImage(t, 11230+seed, "amd64")
+			testfarm.NoError(t, image.AddTo(f.registry.Hub, f.repo.Path, ""))
+			paths = append(paths, f.repo.String()+"/manifests/"+image.Digest.String())
+			testfarm.GetManifest(t, f.Nodes[0], paths[seed])
+		}
+		f.cacheLongAgo("")
+
+		before := f.registry.Stats().ManifestGets
+		f.registry.MustFault(hub.Fault{Kind: hub.Manifest, Method: "GET", Do: hub.Delay, Wait: time.Second})
+		for _, path := range paths {
+			testfarm.GetManifest(t, f.Nodes[0], path)
+		}
+		time.Sleep(100 * time.Millisecond) // let the reports start
+
+		r := f.Nodes[0].Request(t.Context(), http.MethodHead, f.repo.String()+"/manifests/1", testfarm.AcceptAll...)
+		testfarm.WantWithin(t, "tag lookup", r.Took, 100*time.Millisecond)
+
+		time.Sleep(time.Minute)
+		if got := f.registry.Stats().ManifestGets - before; got != int64(len(paths)) {
+			t.Errorf("registry received %d reports; want %d", got, len(paths))
+		}
 	})
 }
