@@ -41,6 +41,8 @@ type entry struct {
 	// Gone means that the upstream denied access to the content or does not have it. It prevents older entries from
 	// being served during an outage. See goneEntry.
 	Gone bool `json:"gone,omitempty"`
+	// Missing accompanies Gone if an anonymous request for a tag returned "not found", rather than a denial.
+	Missing bool `json:"missing,omitempty"`
 
 	At      time.Time `json:"at"`                // when the upstream was queried
 	Expired bool      `json:"expired,omitempty"` // served only during an outage, regardless of age
@@ -107,6 +109,7 @@ func (e entry) forPeer() tracker.Response {
 		Private:    e.Private,
 		Shared:     e.Shared,
 		Gone:       e.Gone,
+		Missing:    e.Missing,
 		Age:        max(0, time.Since(e.At)),
 	}
 }
@@ -123,6 +126,7 @@ func entryFromPeer(e tracker.Response, now time.Time) entry {
 		Private:   e.Private,
 		Shared:    e.Shared,
 		Gone:      e.Gone,
+		Missing:   e.Missing,
 		At:        now.Add(-e.Age),
 	}
 }

@@ -8,6 +8,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/pullonce/pullonce/internal/farm/timing"
 	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/transfer"
 	"github.com/pullonce/pullonce/transfer/tracker"
@@ -276,15 +277,21 @@ func (c Images) Referrers(ctx context.Context, repo oci.Repository, d oci.Digest
 }
 
 // Signature resolves the signature tag of the public or shared manifest d, and caches the result for use during an
-// outage. It returns the zero digest if the upstream offers no such tag.
+// outage. It returns the zero digest if the upstream has no such tag.
 func (c Images) Signature(ctx context.Context, repo oci.Repository, d oci.Digest) (oci.Digest, error) {
 	tag := oci.SignatureTag(d)
 	if oci.CheckTag(tag) != nil {
 		return oci.Digest{}, nil
 	}
 
-	e, err := c.m.names.lookUp(ctx, manifestKey(repo, oci.Reference{Tag: tag}, nil), withoutCredentials)
-	if oci.IsRejection(err) {
+	// All hosts that warm an image look for its signature, and a lookup of a missing tag may count as a pull.
+	k := manifestKey(repo, oci.Reference{Tag: tag}, nil)
+	if last, _ := c.m.names.latest(ctx, k, withoutCredentials); last.Missing && time.Since(last.At) < timing.HintTTL {
+		return oci.Digest{}, nil
+	}
+
+	e, err := c.m.names.lookUp(ctx, k, withoutCredentials)
+	if isMissing(err) {
 		return oci.Digest{}, nil
 	}
 	return e.Digest, err

@@ -106,9 +106,6 @@ func (n *resolver) lookUp(ctx context.Context, k cacheKey, r requestAuth) (entry
 	if e, ok := n.lastKnown(ctx, k, r); ok {
 		return n.markStale(k, e, errSlow), nil
 	}
-	if n.wasUnsigned(ctx, k, r) {
-		return entry{}, oci.ErrNotFound
-	}
 	return await[entry](ctx, request)
 }
 

@@ -139,16 +139,15 @@ func (n *resolver) wasForbidden(ctx context.Context, manifest cacheKey) bool {
 }
 
 // wasUnsigned reports whether k is the signature tag of a public or shared manifest, and the upstream's last response
-// was that it has no such tag for anonymous clients. This response remains valid during an outage, because Podman and
-// CRI-O fail a pull if the request for its signature returns any other error (P15).
+// was "not found". This response remains valid during an outage, because Podman and CRI-O fail a pull if the request
+// for its signature returns any other error (P15).
 func (n *resolver) wasUnsigned(ctx context.Context, k cacheKey, r requestAuth) bool {
 	subject := oci.Image{Tag: k.ref.Tag}.TagSubject()
 	if r.credentials || subject.IsZero() || k.ref.Tag != oci.SignatureTag(subject) {
 		return false
 	}
 
-	last, _ := n.latest(ctx, k, r)
-	if !last.isAnonymousRejection() {
+	if last, _ := n.latest(ctx, k, r); !last.Missing {
 		return false
 	}
 	_, wasOpen := n.lastOpen(ctx, digestKey(k.repo, subject))
@@ -160,6 +159,8 @@ func (n *resolver) wasUnsigned(ctx context.Context, k cacheKey, r requestAuth) b
 func (n *resolver) recordRejection(k cacheKey, r requestAuth, err error) {
 	now := time.Now()
 	before, known := n.cache.get(k)
+	rejected := goneEntry(rejectedAnonymous, now)
+	rejected.Missing = k.kind == tracker.ResolveTag && isMissing(err)
 
 	switch {
 	case isForbidden(k, err): // applies to all credentials and client classes
@@ -180,9 +181,9 @@ func (n *resolver) recordRejection(k cacheKey, r requestAuth, err error) {
 	case known && k.isRepoLink() && !before.Private: // keep the link, as a holder may be rebooting; see stillReadable
 	case known:
 		if n.upstreams.isOpen(k.repo, before) { // anonymous lookups of private content always fail
-			n.cache.set(k, goneEntry(rejectedAnonymous, now))
+			n.cache.set(k, rejected)
 		}
 	case k.kind == tracker.ResolveTag: // override older entries on other servers
-		n.cache.set(k, goneEntry(rejectedAnonymous, now))
+		n.cache.set(k, rejected)
 	}
 }

@@ -20,10 +20,10 @@ func (wr *Warmer) fetchSignatures(ctx context.Context, t *task) error {
 	}
 
 	// A warm-up job waits for the first attempt, so an unresponsive upstream must not delay it for long.
-	lookups, cancel := context.WithTimeout(ctx, timing.ReferrersWait)
+	ctx, cancel := context.WithTimeout(ctx, timing.ReferrersWait)
 	defer cancel()
 	signatures, lookupErr := wr.findSignatures(t.target, func(subject oci.Digest) (oci.Digest, error) {
-		return images.Signature(lookups, repo, subject)
+		return images.Signature(ctx, repo, subject)
 	})
 	if lookupErr != nil { // keep protecting the signatures that an earlier attempt found
 		signatures = append(signatures, wr.knownSignatures(t.target)...)

@@ -106,8 +106,8 @@ func (t *task) artifactTargets() (targets []target) {
 	if c.attested {
 		targets = append(targets, t.target.withPart(attestationsPart))
 	}
-	// Signatures require an upstream lookup, so leave them to the nodes that store the image's layers.
-	if t.target.layers && len(c.sizes) > 0 {
+	// Signatures require an upstream lookup, so only the nodes that store a warmed or pinned image's layers get them.
+	if t.target.layers && !t.target.running && len(c.sizes) > 0 {
 		targets = append(targets, t.target.withPart(signaturesPart))
 	}
 	return targets

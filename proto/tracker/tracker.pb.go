@@ -681,6 +681,7 @@ type DocumentReply struct {
 	Gone          bool                   `protobuf:"varint,10,opt,name=gone,proto3" json:"gone,omitempty"`                             // with cached_only: the upstream denied the last request or reported "not found"
 	AgeMs         int64                  `protobuf:"varint,11,opt,name=age_ms,json=ageMs,proto3" json:"age_ms,omitempty"`              // time since the upstream was queried
 	Declined      bool                   `protobuf:"varint,12,opt,name=declined,proto3" json:"declined,omitempty"`                     // with error: the server does not mirror the upstream, so the caller should try another server
+	Missing       bool                   `protobuf:"varint,13,opt,name=missing,proto3" json:"missing,omitempty"`                       // with gone: an anonymous request for a tag returned "not found"
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -795,6 +796,13 @@ func (x *DocumentReply) GetAgeMs() int64 {
 func (x *DocumentReply) GetDeclined() bool {
 	if x != nil {
 		return x.Declined
+	}
+	return false
+}
+
+func (x *DocumentReply) GetMissing() bool {
+	if x != nil {
+		return x.Missing
 	}
 	return false
 }
@@ -1104,7 +1112,7 @@ const file_proto_tracker_tracker_proto_rawDesc = "" +
 	"\x11KIND_GET_MANIFEST\x10\x02\x12\x12\n" +
 	"\x0eKIND_STAT_BLOB\x10\x03\x12\x12\n" +
 	"\x0eKIND_LIST_TAGS\x10\x04\x12\x17\n" +
-	"\x13KIND_LIST_REFERRERS\x10\x05\"\xd1\x02\n" +
+	"\x13KIND_LIST_REFERRERS\x10\x05\"\xeb\x02\n" +
 	"\rDocumentReply\x12+\n" +
 	"\x05error\x18\x01 \x01(\v2\x15.pullonce.peers.ErrorR\x05error\x12\x16\n" +
 	"\x06digest\x18\x02 \x01(\tR\x06digest\x12\x1d\n" +
@@ -1120,7 +1128,8 @@ const file_proto_tracker_tracker_proto_rawDesc = "" +
 	"\x04gone\x18\n" +
 	" \x01(\bR\x04gone\x12\x15\n" +
 	"\x06age_ms\x18\v \x01(\x03R\x05ageMs\x12\x1a\n" +
-	"\bdeclined\x18\f \x01(\bR\bdeclined\")\n" +
+	"\bdeclined\x18\f \x01(\bR\bdeclined\x12\x18\n" +
+	"\amissing\x18\r \x01(\bR\amissing\")\n" +
 	"\x0fManifestRequest\x12\x16\n" +
 	"\x06digest\x18\x01 \x01(\tR\x06digest\"#\n" +
 	"\rManifestReply\x12\x12\n" +

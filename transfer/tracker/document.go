@@ -123,6 +123,7 @@ func encodeResponse(a Response) *trackerpb.DocumentReply {
 		Private:    a.Private,
 		Shared:     a.Shared,
 		Gone:       a.Gone,
+		Missing:    a.Missing,
 		AgeMs:      ageMs,
 	}
 }
@@ -145,6 +146,7 @@ func decodeResponse(server string, reply *trackerpb.DocumentReply) (a Response, 
 		Private:    reply.GetPrivate(),
 		Shared:     reply.GetShared(),
 		Gone:       reply.GetGone(),
+		Missing:    reply.GetMissing(),
 		Age:        time.Duration(max(0, reply.GetAgeMs())) * time.Millisecond,
 		IsRemote:   true,
 	}

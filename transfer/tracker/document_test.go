@@ -47,6 +47,7 @@ func TestResponseEncodingRoundTrip(t *testing.T) {
 		Private:    true,
 		Shared:     true,
 		Gone:       true,
+		Missing:    true,
 		Age:        time.Second,
 		IsRemote:   true,
 	}

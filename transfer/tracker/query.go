@@ -59,6 +59,7 @@ type Response struct {
 	Private bool // the upstream required credentials
 	Shared  bool // fetched with the farm's credentials from a repository that the operator shares
 	Gone    bool // CachedOnly: the last upstream request was denied or returned "not found"
+	Missing bool // with Gone: an anonymous request for a tag returned "not found"
 
 	Age time.Duration // time since the upstream was queried
 

@@ -9,6 +9,7 @@ import (
 	"github.com/pullonce/pullonce/node"
 	"github.com/pullonce/pullonce/test/hub"
 	"github.com/pullonce/pullonce/test/images"
+	"github.com/pullonce/pullonce/test/simnet"
 	"github.com/pullonce/pullonce/test/testfarm"
 )
 
@@ -66,19 +67,27 @@ func TestSignatureIsNotAssumedMissing(t *testing.T) {
 		unchecked := testfarm.PutImage(t, f, 11211, testfarm.Web, "unchecked", 2048)
 		signedLater := testfarm.PutImage(t, f, 11212, testfarm.Web, "signed", 2048)
 		uncached := testfarm.PutImage(t, f, 11213, testfarm.Web, "uncached", 2048)
+		denied := testfarm.PutImage(t, f, 11209, testfarm.Web, "denied", 2048)
 		wantTagStatus(t, n, "unchecked", http.StatusOK)
 		wantTagStatus(t, n, "signed", http.StatusOK)
 		for _, tag := range []string{"other", signatureTag(signedLater), signatureTag(uncached)} {
 			wantTagStatus(t, n, tag, http.StatusNotFound)
 		}
 
+		denial := f.Hub.MustFault(hub.Fault{Ref: signatureTag(denied), Do: hub.Status, Status: http.StatusForbidden})
+		wantTagStatus(t, n, "denied", http.StatusOK)
+		wantTagStatus(t, n, signatureTag(denied), http.StatusUnauthorized)
+		testfarm.NoError(t, f.Hub.ClearFault(denial))
+
+		// A slow response is not an outage.
 		sign(t, f, signedLater)
+		f.Hub.MustFault(hub.Fault{Ref: signatureTag(signedLater), Count: 1, Do: hub.Delay, Wait: 13 * time.Second})
 		time.Sleep(time.Minute)
 		wantTagStatus(t, f.Nodes[0], signatureTag(signedLater), http.StatusOK)
 
 		f.Hub.MustFault(hub.Fault{Do: hub.Refuse})
 		wantTagStatus(t, n, signatureTag(signedLater), http.StatusOK)
-		for _, tag := range []string{"other", signatureTag(unchecked), signatureTag(uncached)} {
+		for _, tag := range []string{"other", signatureTag(unchecked), signatureTag(uncached), signatureTag(denied)} {
 			wantTagStatus(t, n, tag, http.StatusServiceUnavailable)
 		}
 	})
@@ -140,18 +149,24 @@ func TestWarmRecordsMissingSignatureUntilRepeated(t *testing.T) {
 	})
 }
 
-func TestWarmSucceedsIfSignatureLookupFails(t *testing.T) {
+func TestWarmSucceedsAndRetriesIfSignatureFails(t *testing.T) {
 	t.Parallel()
 	for name, fault := range map[string]hub.Fault{
-		"403":  {Do: hub.Status, Status: http.StatusForbidden},
-		"503":  {Do: hub.Status, Status: http.StatusServiceUnavailable},
-		"hang": {Do: hub.Hang},
+		"403":         {Kind: hub.Manifest, Do: hub.Status, Status: http.StatusForbidden},
+		"503":         {Kind: hub.Manifest, Do: hub.Status, Status: http.StatusServiceUnavailable},
+		"tag hangs":   {Kind: hub.Manifest, Do: hub.Hang},
+		"layer hangs": {Kind: hub.Blob, Do: hub.Hang},
 	} {
 		t.Run(name, func(t *testing.T) {
 			testfarm.Test(t, func(t *testing.T) {
 				f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 1})
-				fault.Ref = signatureTag(testfarm.PutImage(t, f, 11215, testfarm.Web, "stable", 2048))
-				f.Hub.MustFault(fault)
+				image := testfarm.PutImage(t, f, 11215, testfarm.Web, "stable", 2048)
+				signature := sign(t, f, image)
+				fault.Ref = signatureTag(image)
+				if fault.Kind == hub.Blob {
+					fault.Ref = signature.Layers[0].Digest.String()
+				}
+				id := f.Hub.MustFault(fault)
 
 				start := time.Now()
 				testfarm.WarmAll(t, f, testfarm.WebStable, testfarm.Hour)
@@ -159,12 +174,33 @@ func TestWarmSucceedsIfSignatureLookupFails(t *testing.T) {
 
 				testfarm.NoError(t, testfarm.PullImage(t.Context(), f.Nodes[1], testfarm.Web, "stable"))
 				if alarms := f.Nodes[1].MustStatus().Alarms; len(alarms) > 0 || f.Hub.Stats().Faulted == 0 {
-					t.Errorf("alarms = %q after %d failed lookups; want no alarms and at least one lookup",
+					t.Errorf("alarms = %q after %d failed requests; want no alarms and at least one request",
 						alarms, f.Hub.Stats().Faulted)
 				}
+
+				testfarm.NoError(t, f.Hub.ClearFault(id))
+				f.Eventually("a retry to download the signature", func() bool {
+					return testfarm.UpstreamBytes(f, signature.Layers[0].Digest) > 0
+				})
 			})
 		})
 	}
+}
+
+// After "not found", a lookup sends a GET request too, which may count against the upstream's pull limit.
+func TestWarmLooksUpMissingSignatureOnce(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 3})
+		image := testfarm.PutImage(t, f, 11208, testfarm.Web, "stable", 2048)
+		for i, n := range f.Nodes { // make the hosts look for the signature at different times
+			n.Host.SetNetworkLink(simnet.NetworkLink{Delay: time.Duration(i) * 50 * time.Millisecond})
+		}
+
+		testfarm.WarmAll(t, f, testfarm.WebStable, testfarm.Hour)
+		if got := f.Hub.Stats().Manifests[testfarm.Web+":"+signatureTag(image)].Heads; got != 1 {
+			t.Errorf("upstream received %d lookups of the signature; want 1", got)
+		}
+	})
 }
 
 func TestSignatureOfPinnedImageIsNotEvicted(t *testing.T) {
