@@ -1,6 +1,7 @@
 package engineconfig
 
 import (
+	"errors"
 	"io"
 	"net/http"
 	"net/http/httptest"
@@ -128,5 +129,26 @@ func TestAdviceSuggestsCAFileForSelfSignedMirror(t *testing.T) {
 
 	if got := s.fix(t.Context(), "docker.io"); !strings.Contains(got, "ca_file") {
 		t.Errorf("advice for a mirror with a self-signed certificate = %q; want it to mention ca_file", got)
+	}
+}
+
+// The node does not run as root, and does not start if it cannot read its ca_file.
+func TestAdviceCopiesCAThatOnlyRootCanRead(t *testing.T) {
+	server := httptest.NewTLSServer(http.NotFoundHandler())
+	defer server.Close()
+	ca := filepath.Join(t.TempDir(), "ca.crt")
+	must(t, os.WriteFile(ca, nil, 0o644))
+	s := registrySettings{mirrors: []string{server.URL}, caFile: func(string) string { return ca }}
+
+	for _, modes := range [][2]os.FileMode{{0o755, 0o644}, {0o755, 0o600}, {0o700, 0o644}} {
+		must(t, errors.Join(os.Chmod(filepath.Dir(ca), modes[0]), os.Chmod(ca, modes[1])))
+		want := "install -m 644 " + ca
+		if modes == [2]os.FileMode{0o755, 0o644} {
+			want = "ca_file: " + ca
+		}
+
+		if got := s.fix(t.Context(), "docker.io"); !strings.Contains(got, want) {
+			t.Errorf("advice with directory and file modes %o = %q; want it to contain %q", modes, got, want)
+		}
 	}
 }

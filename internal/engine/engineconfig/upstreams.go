@@ -167,6 +167,16 @@ type registrySettings struct {
 // mirrorCAPath is the suggested location for the CA certificate of a mirror.
 const mirrorCAPath = "/etc/p2pd/mirror-ca.crt"
 
+// mayBeReadByNode reports whether other users may have access to the file at path and its directory. The node does not
+// run as root, and fails to start if it cannot read a file in its configuration.
+func mayBeReadByNode(path string) bool {
+	denies := func(path string, access os.FileMode) bool {
+		info, err := os.Stat(path)
+		return err == nil && info.Mode()&access == 0
+	}
+	return !denies(path, 0o004) && !denies(filepath.Dir(path), 0o001)
+}
+
 // fix returns instructions for applying these settings to the node. It returns "" if there are no custom settings, or
 // if the registry is unreachable even with them.
 func (s registrySettings) fix(ctx context.Context, registry string) string {
@@ -194,6 +204,11 @@ func (s registrySettings) fix(ctx context.Context, registry string) string {
 			}
 		}
 
+		if caFile != "" && caFile != mirrorCAPath && !mayBeReadByNode(caFile) {
+			readable := "/etc/p2pd/" + target.Hostname() + "-ca.crt"
+			steps = append(steps, "run sudo install -m 644 "+caFile+" "+readable)
+			caFile = readable
+		}
 		if caFile != "" {
 			keys = append(keys, "ca_file: "+caFile)
 		}
