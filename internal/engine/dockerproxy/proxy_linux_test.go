@@ -515,7 +515,8 @@ func TestProxyReportsUnknownCAInStatusLine(t *testing.T) {
 		for _, want := range []string{"unknown authority", "p2pctl setup docker --proxy"} {
 			isInBody := method == "HEAD" || strings.Contains(body, want)
 			if response.StatusCode != http.StatusBadGateway || !strings.Contains(response.Status, want) || !isInBody {
-				t.Errorf("%s = %s, %q; want 502 with %q in the status line and body", method, response.Status, body, want)
+				t.Errorf("%s = %s, %q; want 502 with %q in the status line and body",
+					method, response.Status, body, want)
 			}
 		}
 	}

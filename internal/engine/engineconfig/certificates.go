@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"io/fs"
 	"maps"
+	"os"
 	"path/filepath"
 	"slices"
 	"strings"
@@ -62,19 +63,33 @@ func (c certificateCheck) firstProblem(root, fix string) string {
 			return fmt.Sprintf("%s lists %s, which does not exist: %s", path, listed[i], fix)
 		}
 		if unlisted := c.findUnlisted(filepath.Dir(name), listed); isGenerated && unlisted != "" {
-			return fmt.Sprintf("%s does not list %s, so the engine may ignore that certificate: %s", path, unlisted, fix)
+			return fmt.Sprintf("%s does not list %s, so the engine may ignore that certificate: %s",
+				path, unlisted, fix)
 		}
 	}
 	return ""
 }
 
-func (c certificateCheck) isMissing(path string) bool {
+// statPath returns information about the file at an absolute path. It returns fs.ErrInvalid if the path is outside
+// c.files.
+func (c certificateCheck) statPath(path string) (fs.FileInfo, error) {
 	name, err := filepath.Rel(c.mountPath, path)
 	if err != nil || !filepath.IsLocal(name) {
-		return false
+		return nil, fs.ErrInvalid
 	}
-	_, err = c.stat(c.files, name)
+	return c.stat(c.files, name)
+}
+
+func (c certificateCheck) isMissing(path string) bool {
+	_, err := c.statPath(path)
 	return errors.Is(err, fs.ErrNotExist)
+}
+
+// isSameFile compares files rather than paths, because two engines may share a directory through a symbolic link.
+func (c certificateCheck) isSameFile(a, b string) bool {
+	infoA, _ := c.statPath(a)
+	infoB, _ := c.statPath(b)
+	return a == b || os.SameFile(infoA, infoB) // SameFile returns false for nil
 }
 
 // findUnlisted returns the path of a certificate in dir that is not among the listed paths, or "".
@@ -83,7 +98,7 @@ func (c certificateCheck) findUnlisted(dir string, listed []string) string {
 	for _, entry := range entries {
 		path := filepath.Join(c.mountPath, dir, entry.Name())
 		isCertificate := strings.HasSuffix(path, ".crt") || strings.HasSuffix(path, ".cert")
-		if isCertificate && !slices.Contains(listed, path) {
+		if isCertificate && !slices.ContainsFunc(listed, func(other string) bool { return c.isSameFile(path, other) }) {
 			return path
 		}
 	}

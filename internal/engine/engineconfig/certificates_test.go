@@ -4,9 +4,12 @@ import (
 	"io/fs"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"testing"
 	"testing/fstest"
+
+	"github.com/pullonce/pullonce/internal/engine/dockerproxy"
 )
 
 func TestCertificateProblem(t *testing.T) {
@@ -22,10 +25,10 @@ func TestCertificateProblem(t *testing.T) {
 		"unchanged":        {hosts: generated, files: []string{"ca.crt", "notes.txt"}},
 		"first CA":         {hosts: nodeHost, files: []string{"ca.crt"}, want: "does not list /" + dir + "ca.crt"},
 		"added client":     {hosts: generated, files: []string{"ca.crt", "me.cert"}, want: "does not list"},
-		"renamed":          {hosts: generated, files: []string{"new.crt"}, want: "not exist: run sudo p2pctl setup containerd"},
+		"renamed":          {hosts: generated, files: []string{"new.crt"}, want: "not exist: run sudo p2pctl setup"},
 		"operator's file":  {hosts: "ca = 'a.crt'\n" + nodeHost, files: []string{"a.crt", "unused.crt"}},
 		"missing CA":       {hosts: "ca = '/etc/ssl/a.pem'\n" + nodeHost, want: "correct the path"},
-		"missing key":      {hosts: nodeHost + "[host.a]\nclient = [['a', 'key']]", files: []string{"a"}, want: "/key,"},
+		"missing key":      {hosts: nodeHost + "[host.a]\nclient = [['a', 'b']]", files: []string{"a"}, want: "/b,"},
 		"key in same file": {hosts: nodeHost + "[host.a]\nclient = [['a', '']]", files: []string{"a"}},
 		"without the node": {hosts: "ca = 'missing.crt'\n[host.a]"},
 		"invalid":          {hosts: "[", files: []string{"ca.crt"}},
@@ -82,5 +85,30 @@ func TestCertificateProblemInPodIgnoresOtherDirs(t *testing.T) {
 	must(t, os.Remove(link))
 	if got := CertificateProblemInPod(os.DirFS(e.Dir), e.Dir, "5000"); !strings.Contains(got, link) {
 		t.Errorf("problem after removing %s = %q; want it to mention that file", link, got)
+	}
+}
+
+func TestCertificateProblemAllowsLinkedDirectory(t *testing.T) {
+	e, root := twoHostsDirs(t, map[string]string{"first/ghcr.io/ca.crt": "a"})
+	must(t, os.Symlink("first", filepath.Join(root, "link")))
+	apply(t, e, mirror)
+
+	check := certificateCheck{files: os.DirFS(root), mountPath: root, port: "5000", stat: fs.Stat}
+	if got := check.firstProblem("link", ""); got != "" {
+		t.Errorf("problem in a link to the directory = %q; want none", got)
+	}
+}
+
+// Setup records the proxy's CA files before it writes Docker Hub's hosts.toml, which copies the default settings. If
+// that made a CA look new, an attacker could make the proxy tunnel connections.
+func TestDockerCAFilesAreUnchangedBySetup(t *testing.T) {
+	e, ca := engineWith(t, "docker", "certs.d/_default/ca.crt", "a")
+	config := dockerproxy.Config{Node: mirror.Address, CertsDir: dockerHostsDir(e)}
+
+	for _, when := range []string{"before", "after"} {
+		if got := DockerCAFiles(config, "docker.io"); !slices.Equal(got, []string{ca}) {
+			t.Errorf("DockerCAFiles() %s setup = %q; want %s", when, got, ca)
+		}
+		apply(t, e, mirror)
 	}
 }

@@ -272,11 +272,9 @@ func (e Engine) proxiedRegistry(
 // DockerCAFiles is a [dockerproxy.CAFinder]. It lists the *.crt files in the registry's directory, and the CAs that the
 // directory's hosts.toml specifies for the registry. It ignores a directory or hosts.toml that it cannot read.
 func DockerCAFiles(c dockerproxy.Config, registry string) []string {
-	hostsToml := hostsTree{configPath: c.CertsDir}.path(registry)
-	dir := filepath.Dir(hostsToml)
-
+	dir := hostsTree{configPath: c.CertsDir}.activeDir(registry)
 	paths, _ := filepath.Glob(filepath.Join(dir, "*.crt"))
-	hosts, _ := readTLSSettings(hostsToml, registry, registry, Mirror{Address: c.Node})
+	hosts, _ := readTLSSettings(filepath.Join(dir, hostsFile), registry, registry, Mirror{Address: c.Node})
 	for _, host := range hosts {
 		paths = append(paths, pathsIn(host.CA, dir)...)
 	}
