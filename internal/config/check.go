@@ -171,7 +171,7 @@ func overlap(a, b netip.Addr) bool {
 	return false
 }
 
-// checkUpstreams validates each upstream's credentials and TLS files. It also verifies that the default upstream exists.
+// checkUpstreams validates each upstream's credentials and TLS files, and verifies that the default upstream exists.
 func (l *loader) checkUpstreams() {
 	n := l.settings.Node
 	upstreams := l.settings.upstreams

@@ -70,7 +70,7 @@ func (f *privateFarm) privateClients(t *testing.T, h *netfarm.Host) []privateCli
 			},
 		},
 		{
-			name:     "podman",
+			name: "podman",
 			pull: func(ctx context.Context, who netfarm.Credentials, image string) (string, error) {
 				return podmanPull(ctx, h, podman, who, image, "127.0.0.1:5000", "docker.io")
 			},
@@ -82,7 +82,7 @@ func (f *privateFarm) privateClients(t *testing.T, h *netfarm.Host) []privateCli
 			},
 		},
 		{
-			name:     "skopeo",
+			name: "skopeo",
 			pull: func(ctx context.Context, who netfarm.Credentials, image string) (string, error) {
 				logins, err := loginFlags(h, who, "127.0.0.1:5000", "docker.io")
 				if err != nil {
