@@ -119,7 +119,7 @@ func (h *Hub) serveCDN(w http.ResponseWriter, r *http.Request) {
 // cdnRequest parses and verifies a signed URL. It returns a non-empty error message if the URL is invalid or has
 // expired.
 func (h *Hub) cdnRequest(r *http.Request) (q request, problem string) {
-	q = request{kind: Blob, method: r.Method, from: hostname(r.RemoteAddr)}
+	q = request{kind: Blob, method: r.Method, from: hostname(r.RemoteAddr), ranged: r.Header.Get("Range") != ""}
 	parts := strings.Split(strings.TrimPrefix(r.URL.Path, cdnPrefix), "/")
 	v := r.URL.Query()
 	if len(parts) != 4 || (r.Method != http.MethodGet && r.Method != http.MethodHead) {

@@ -20,6 +20,7 @@ func (f Fault) wire(id string) wireFault {
 		Count:     f.Count,
 		From:      f.From,
 		Anonymous: f.Anonymous,
+		Ranged:    f.Ranged,
 		Do:        f.Do,
 		At:        f.At,
 		Rate:      f.Rate,
@@ -56,7 +57,9 @@ const (
 	Slow        Effect = "slow"         // send the body at Rate bytes per second
 	Delay       Effect = "delay"        // delay the headers by Wait
 	Hang        Effect = "hang"         // send no response
-	HangAt      Effect = "hang-at"      // stall at offset At, keeping the connection open
+	HangAt      Effect = "hang-at"      // stall at offset At, for Wait if it is set
+	Hold        Effect = "hold"         // send the first At bytes of each response, then pause for Wait
+	Trickle     Effect = "trickle"      // send Rate bytes per second for the first Wait of each response
 	CutAt       Effect = "cut-at"       // close the connection at offset At
 	FlipAt      Effect = "flip-at"      // invert the byte at offset At
 	WrongLength Effect = "wrong-length" // change both Content-Length and the body by At bytes
@@ -88,6 +91,8 @@ type Fault struct {
 	// token requests that have no user credentials.
 	From      string
 	Anonymous bool
+	// Ranged restricts the fault to requests that have a Range header.
+	Ranged bool
 	// Count is the number of requests to affect. For a Down fault, it is the number of connections. Zero means no
 	// limit.
 	Count int
@@ -116,6 +121,7 @@ type wireFault struct {
 	URL       string `json:"url,omitempty"`
 	From      string `json:"from,omitempty"`
 	Anonymous bool   `json:"anonymous,omitempty"`
+	Ranged    bool   `json:"ranged,omitempty"`
 }
 
 // MarshalJSON encodes f with Wait as text, such as "1.5s".
@@ -136,6 +142,7 @@ func (f *Fault) UnmarshalJSON(raw []byte) error {
 		Count:     w.Count,
 		From:      w.From,
 		Anonymous: w.Anonymous,
+		Ranged:    w.Ranged,
 		Do:        w.Do,
 		At:        w.At,
 		Rate:      w.Rate,
@@ -175,6 +182,10 @@ func (f Fault) Validate() error {
 		check(f.Rate > 0, "rate must be above 0")
 	case Delay:
 		check(f.Wait > 0, "wait must be above 0")
+	case Hold:
+		check(f.At >= 0 && f.Wait > 0, "at must not be below 0, and wait must be above 0")
+	case Trickle:
+		check(f.Rate > 0 && f.Wait > 0, "rate and wait must be above 0")
 	case HangAt, CutAt, FlipAt:
 		check(f.At >= 0, "at is below 0")
 	case WrongLength, WrongHeader, WrongTotal:
@@ -198,7 +209,7 @@ func (f Fault) Validate() error {
 func (f Fault) matches(q request) bool {
 	return (f.Kind == Any || f.Kind == q.kind) && (f.Method == "" || f.Method == q.method) &&
 		(f.Repo == "" || f.Repo == q.repo) && (f.Ref == "" || f.Ref == q.ref) &&
-		(f.From == "" || f.From == q.from) && (!f.Anonymous || q.anonymous)
+		(f.From == "" || f.From == q.from) && (!f.Anonymous || q.anonymous) && (!f.Ranged || q.ranged)
 }
 
 // activeFault is a fault that has been added and not cleared.

@@ -44,6 +44,14 @@ func TestFaultTruncatesDownloadButAllowsResume(t *testing.T) {
 	}
 }
 
+func TestFaultMatchesOnlyRangeRequests(t *testing.T) {
+	h, c, path, _ := setupFaultTest(t, hub.Config{})
+	h.MustFault(hub.Fault{Kind: hub.Blob, Ranged: true, Do: hub.Status, Status: 403})
+
+	c.wantStatus(c.do("GET", path), 200)
+	c.wantStatus(c.do("GET", path, "Range", "bytes=1-"), 403)
+}
+
 func TestFaultOffsetsAreRelativeToBlobStart(t *testing.T) {
 	h, c, path, raw := setupFaultTest(t, hub.Config{})
 	id := h.MustFault(hub.Fault{Kind: hub.Blob, Do: hub.FlipAt, At: 1000})

@@ -37,6 +37,7 @@ func (h *Hub) serveRegistry(w http.ResponseWriter, r *http.Request) {
 	q := parseV2(r.Method, r.URL.Path)
 	q.from = hostname(r.RemoteAddr)
 	q.anonymous = h.isAnonymous(r)
+	q.ranged = r.Header.Get("Range") != ""
 	if q.kind == Blob && q.method == http.MethodGet && !h.cfg.NoRedirect {
 		q.kind = Redirect
 	}

@@ -32,6 +32,7 @@ type request struct {
 
 	from      string // the client's IP address
 	anonymous bool   // the request has no user credentials
+	ranged    bool   // the request has a Range header
 }
 
 // writes reports whether the request requires write access.

@@ -23,6 +23,7 @@ type response struct {
 	started   bool
 	body      bool  // whether the status is 200 or 206, which enables body faults
 	pos       int64 // blob offset of the next byte to write
+	sent      int64 // body bytes written
 	remaining int64 // bytes left before a fault truncates the body; -1 means no limit
 	slowLink  *networkLink
 }
@@ -200,6 +201,7 @@ func (a *response) count(n int64) {
 // previously passed to count. After a short write, advance subtracts the unwritten bytes from the statistics.
 func (a *response) advance(n, counted int64) {
 	a.pos += n
+	a.sent += n
 	if a.remaining > 0 {
 		a.remaining -= n
 	}
@@ -223,13 +225,32 @@ func (a *response) nextWriteSize(n int) int {
 			if f.Do == CutAt {
 				abort()
 			}
-			a.wait(f, 0)
+			a.wait(f, f.Wait)
 		case a.pos < f.At && f.At-a.pos < int64(n):
 			n = int(f.At - a.pos)
 		}
 	}
 
-	return min(n, a.maxWrite())
+	return min(a.applyScan(n), a.maxWrite())
+}
+
+// applyScan applies the Hold and Trickle faults, which imitate a virus scanner. It blocks until the next write is due,
+// and returns how many of the n bytes may be written.
+func (a *response) applyScan(n int) int {
+	if f := findFault(a.faults, Hold); f != nil && a.sent <= f.At {
+		if a.sent < f.At {
+			return int(min(int64(n), f.At-a.sent))
+		}
+		a.flush()
+		a.wait(f, f.Wait)
+	}
+
+	if f := findFault(a.faults, Trickle); f != nil && a.sent < f.Rate*int64(f.Wait/time.Second) {
+		a.flush()
+		a.wait(f, time.Second)
+		return int(min(int64(n), f.Rate))
+	}
+	return n
 }
 
 // applyFlips returns p, or a corrupted copy if a FlipAt fault falls within it.
@@ -281,7 +302,7 @@ func (a *response) ReadFrom(src io.Reader) (int64, error) {
 func (a *response) hasBodyFault() bool {
 	for _, f := range a.faults {
 		switch f.Do {
-		case CutAt, HangAt, FlipAt, WrongLength, WrongHeader, NoLength:
+		case CutAt, HangAt, Hold, Trickle, FlipAt, WrongLength, WrongHeader, NoLength:
 			return true
 		}
 	}

@@ -25,6 +25,7 @@
 package testfarm
 
 import (
+	"cmp"
 	"context"
 	"crypto/tls"
 	"crypto/x509"
@@ -163,8 +164,8 @@ func (f *Farm) startHub(cfg hub.Config) {
 	cfg.Network = f.HubHost
 	cfg.Listen = ":443"
 	cfg.RegistryURL = "https://" + registry
-	cfg.AuthListen = hub.Same
-	cfg.AuthURL = "https://" + auth
+	cfg.AuthURL = "https://" + auth + cfg.AuthListen // a test may give the token service its own port, such as ":8444"
+	cfg.AuthListen = cmp.Or(cfg.AuthListen, hub.Same)
 	cfg.CDNListen = ":8443"
 	cfg.CDNURL = "https://" + cdn + ":8443"
 
