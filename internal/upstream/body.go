@@ -17,6 +17,9 @@ import (
 // if the caller starts reading after the first-byte deadline has passed.
 const minFirstRead = time.Second
 
+// scannedBytes is the length of the start of a response in which a virus scanner may hold or trickle the data.
+const scannedBytes = 1 << 20
+
 // A response is a successful (200 or 206) upstream response. Reads enforce the stall timeout, the minimum rate and the
 // rate limits. It holds a request slot until closed.
 type response struct {
@@ -32,6 +35,7 @@ type response struct {
 	operation   string
 	firstByteBy time.Time
 	meter       *progress.Meter // from the caller's context
+	expectsScan bool            // see stallLimit
 
 	timer       *time.Timer
 	received    int64
@@ -73,8 +77,24 @@ func (a *response) Read(p []byte) (int, error) {
 	return 0, a.err
 }
 
+// stallLimit returns how long the body may stall. A virus scanner holds back the start of every response, so each
+// reconnect would restart its scan. If the previous response looked like that, the start of this response therefore
+// gets the full Config.Timeout. It must not get longer, because peers that wait for the download would give up.
+func (a *response) stallLimit() time.Duration {
+	cfg := &a.client.cfg
+	if a.expectsScan && a.received < scannedBytes {
+		return max(cfg.StallTimeout, cfg.Timeout)
+	}
+	return cfg.StallTimeout
+}
+
+// stalledAtStart reports whether the response was abandoned because its first bytes stalled or arrived too slowly.
+func (a *response) stalledAtStart() bool {
+	return a.received < scannedBytes && errors.Is(a.err, errStalled)
+}
+
 func (a *response) startStallTimer(now time.Time) {
-	timeout := min(a.client.cfg.StallTimeout, a.client.cfg.Timeout)
+	timeout := min(a.stallLimit(), a.client.cfg.Timeout)
 	if a.received == 0 {
 		timeout = max(a.firstByteBy.Sub(now), minFirstRead)
 	}
@@ -87,13 +107,13 @@ func (a *response) startStallTimer(now time.Time) {
 
 const minBytesPerSecond = 1024
 
-// checkMinimumRate cancels the request if its rate falls below minBytesPerSecond, averaged over twice StallTimeout.
+// checkMinimumRate cancels the request if its rate falls below minBytesPerSecond, averaged over twice stallLimit.
 func (a *response) checkMinimumRate(n int, took time.Duration) {
 	if a.received > 0 { // exclude the time to first byte
 		a.windowWait += took
 	}
 	a.windowBytes += int64(n)
-	if a.windowWait < 2*a.client.cfg.StallTimeout {
+	if a.windowWait < 2*a.stallLimit() {
 		return
 	}
 

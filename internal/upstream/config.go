@@ -69,7 +69,8 @@ type Config struct {
 	Timeout time.Duration
 	// AuthTimeout limits pings and token requests, which do not require the server to fetch content. Default 15 s.
 	AuthTimeout time.Duration
-	// StallTimeout is how long a Stream waits for more data before it resumes on a new connection. Default 15 s.
+	// StallTimeout is how long a Stream waits for more data before it resumes on a new connection. If a response stalls
+	// within its first MiB, Timeout applies to the first MiB of the next response instead. Default 15 s.
 	StallTimeout time.Duration
 	// Retries is the maximum number of times that a failed request is retried. All attempts must complete within
 	// Timeout. Default 3.

@@ -98,6 +98,9 @@ func (s *Stream) open() error {
 		return err
 	}
 
+	if previous := s.body.Load(); previous != nil {
+		body.expectsScan = previous.stalledAtStart()
+	}
 	s.body.Store(body)
 	if err := s.accept(body); err != nil {
 		_ = body.Close()
