@@ -34,6 +34,7 @@ func (c *Client) StatBlob(ctx context.Context, path string, d oci.Digest) (int64
 			return 0, err
 		}
 		rejected = err != nil
+		get.headDenied = errors.Is(err, oci.ErrDenied)
 	}
 
 	s, err := c.stream(ctx, get, 0, 1)
@@ -152,6 +153,6 @@ const unsupportedTTL = 5 * time.Minute
 // LimitsDownloads reports whether the upstream has recently rejected a blob request with status 429.
 func (c *Client) LimitsDownloads() bool { return c.unsupported.Has(featureParallel) }
 
-// Ranges reports whether the upstream supports Range requests. If the upstream ignores a Range header, Ranges returns
-// false for the next few minutes.
+// Ranges reports whether the upstream supports Range requests. If the upstream ignores or rejects a Range header,
+// Ranges returns false for the next few minutes.
 func (c *Client) Ranges() bool { return !c.unsupported.Has(featureRanges) }

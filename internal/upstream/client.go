@@ -53,6 +53,7 @@ type registry struct {
 	blobSlots, otherSlots requestSlots
 	limits                []*rate.Limiter
 	unsupported           *recent.Set[feature]
+	hasServedRange        atomic.Bool // see Stream.mayRejectRanges
 }
 
 // New returns a Client that uses the farm's credentials. It sends no request, so it succeeds even if the upstream is

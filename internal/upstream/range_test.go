@@ -2,6 +2,7 @@ package upstream_test
 
 import (
 	"bytes"
+	"errors"
 	"io"
 	"net"
 	"net/http"
@@ -41,6 +42,23 @@ func TestStreamSkipsLeadingBytesLazily(t *testing.T) {
 	defer s.Close()
 	if got, err := io.ReadAll(s); err != nil || !bytes.Equal(got, data[15<<20:]) {
 		t.Errorf("ReadAll() = %d bytes, %v; want the blob from offset %d", len(got), err, 15<<20)
+	}
+}
+
+// A rejected range request is repeated once without the Range header. If that fails too, the first error is returned.
+func TestStreamReturnsFirstErrorForRejectedRange(t *testing.T) {
+	h := startHub(t, hub.Config{})
+	d, _ := putBlob(t, h, repo, 1000)
+	h.MustFault(hub.Fault{Kind: hub.Blob, Ranged: true, Do: hub.Status, Status: http.StatusForbidden})
+	h.MustFault(hub.Fault{Kind: hub.Blob, Do: hub.Status, Status: http.StatusNotFound})
+
+	_, err := client(t, h.URL(), nil).Stream(t.Context(), repo, d, 10, 10)
+	if !errors.Is(err, upstream.ErrStorageDenied) {
+		t.Errorf("Stream() = %v; want %v", err, upstream.ErrStorageDenied)
+	}
+	if got := h.Stats().Blobs[d.String()]; got.Gets != 2 || got.Ranges != 1 {
+		t.Errorf("upstream received %d requests, %d with a range; want 2 requests, 1 with a range",
+			got.Gets, got.Ranges)
 	}
 }
 

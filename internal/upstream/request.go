@@ -25,6 +25,7 @@ type request struct {
 	query      url.Values
 	accept     string
 	byteRange  string      // value of the Range header, or ""
+	headDenied bool        // a HEAD request for the blob, which has no range, has received status 403
 	blob       oci.Digest  // redirect cache key; set only for a blob GET
 	operation  string      // used in errors, such as "get manifest latest of library/nginx"
 	budget     *budget     // if nil, open creates one

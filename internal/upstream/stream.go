@@ -9,6 +9,7 @@ import (
 	"math"
 	"net/http"
 	"sync/atomic"
+	"syscall"
 
 	"github.com/pullonce/pullonce/internal/oci"
 )
@@ -33,8 +34,8 @@ type Stream struct {
 // ErrNoRange if the range cannot be satisfied. The Stream counts against Config.MaxConcurrent until the caller closes
 // it.
 //
-// An upstream without range support sends the whole blob. Read then discards the bytes before the offset (see Skip),
-// and the stream continues to the end of the blob (see End).
+// If the upstream ignores or rejects ranges, it sends the whole blob. Read then discards the bytes before the offset
+// (see Skip), and the stream continues to the end of the blob (see End).
 func (c *Client) Stream(ctx context.Context, path string, d oci.Digest, off, n int64) (*Stream, error) {
 	return c.stream(ctx, c.blobRequest(kindBlob, path, d), off, n)
 }
@@ -91,6 +92,12 @@ func (s *Stream) open() error {
 	}
 
 	body, err := s.client.open(s.ctx, s.request)
+	if s.mayRejectRanges(err) {
+		s.request.byteRange = ""
+		if whole, wholeErr := s.client.open(s.ctx, s.request); wholeErr == nil {
+			body, err = whole, nil
+		}
+	}
 	if _, limited := errors.AsType[*oci.TooManyRequestsError](err); limited {
 		s.client.unsupported.Add(featureParallel)
 	}
@@ -107,6 +114,21 @@ func (s *Stream) open() error {
 		return s.wrapError(err)
 	}
 	return nil
+}
+
+// mayRejectRanges reports whether err may come from a firewall that rejects every request with a Range header. Once the
+// upstream has served a range, such an error must have another cause.
+func (s *Stream) mayRejectRanges(err error) bool {
+	if s.request.byteRange == "" || s.client.hasServedRange.Load() || errors.Is(err, errNoToken) {
+		return false
+	}
+
+	isDenied := errors.Is(err, oci.ErrDenied) && !s.request.headDenied
+	isRejected := isDenied || errors.Is(err, errNotImplemented) || errors.Is(err, ErrStorage)
+	isReset := errors.Is(err, syscall.ECONNRESET) || errors.Is(err, io.EOF)
+	// At any other offset, status 416 means that the blob is shorter than expected.
+	isUnsatisfiable := errors.Is(err, ErrNoRange) && s.offset == 0
+	return isRejected || isReset || isUnsatisfiable
 }
 
 // accept validates a response against the request and earlier responses, and updates the stream's bounds.
@@ -139,6 +161,7 @@ func (s *Stream) accept(body *response) error {
 	endsEarly := s.end >= 0 && size > s.end
 	firstByteOnly := s.end == 1 && size < 0
 	if ranged {
+		s.client.hasServedRange.Store(true)
 		s.client.unsupported.Remove(featureRanges)
 	} else if s.offset > 0 || endsEarly || firstByteOnly {
 		s.client.unsupported.Add(featureRanges)

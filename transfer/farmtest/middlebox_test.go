@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/pullonce/pullonce/test/hub"
+	"github.com/pullonce/pullonce/test/images"
 	"github.com/pullonce/pullonce/test/testfarm"
 	"github.com/pullonce/pullonce/test/testsize"
 )
@@ -78,5 +79,82 @@ func TestScannerWaitIsLimitedByTimeout(t *testing.T) {
 
 		took := testfarm.StartPulls(t, testfarm.BlobPull(t, d), f.Nodes...)()
 		testfarm.WantWithin(t, "the pull", took, 76*time.Second)
+	})
+}
+
+// rangeRejections lists the ways in which a firewall may reject a request with a Range header.
+var rangeRejections = map[string]hub.Fault{
+	"400":   {Ranged: true, Do: hub.Status, Status: http.StatusBadRequest},
+	"403":   {Ranged: true, Do: hub.Status, Status: http.StatusForbidden},
+	"416":   {Ranged: true, Do: hub.Status, Status: http.StatusRequestedRangeNotSatisfiable},
+	"501":   {Ranged: true, Do: hub.Status, Status: http.StatusNotImplemented},
+	"reset": {Ranged: true, Do: hub.Reset},
+}
+
+// Nodes request a large layer in ranges. If a firewall rejects ranges, they request the whole layer instead (P16).
+func TestRejectedRangeIsRepeatedWithoutHeader(t *testing.T) {
+	testsize.Heavy(t)
+	t.Parallel()
+	i, err := images.Random(t.TempDir(), 1, 33*mib)
+	testfarm.NoError(t, err)
+
+	for name, rejection := range rangeRejections {
+		t.Run(name, func(t *testing.T) {
+			testfarm.Test(t, func(t *testing.T) {
+				// Without redirects, the 403 comes from the registry itself.
+				cfg := hub.Config{NoRedirect: rejection.Status == http.StatusForbidden}
+				f := testfarm.Start(t, testfarm.Options{Servers: 1, Hub: cfg})
+				testfarm.NoError(t, i.AddTo(f.Hub, testfarm.AppRepo, "1"))
+				onDownloads(f, rejection)
+
+				took := testfarm.StartPulls(t, testfarm.LayerPulls(t, i, 1), f.Nodes...)()
+				testfarm.WantWithin(t, "the pull", took, 3*time.Second)
+				testfarm.WantCopies(t, f, i, 1)
+				if f.Hub.Stats().Faulted == 0 {
+					t.Error("the upstream rejected no range; want at least one")
+				}
+			})
+		})
+	}
+}
+
+// An interrupted download completes although a firewall rejects the request for the rest of the blob (P16).
+func TestRejectedRangeDoesNotBlockPartialBlob(t *testing.T) {
+	t.Parallel()
+	for _, name := range []string{"403", "reset"} {
+		t.Run(name, func(t *testing.T) {
+			testfarm.Test(t, func(t *testing.T) {
+				f := testfarm.Start(t, testfarm.Options{Servers: 1})
+				d := testfarm.PutBlob(t, f, 1, 2*mib, testfarm.AppRepo)
+				onDownloads(f, hub.Fault{Do: hub.CutAt, At: 3 * mib / 2, Count: 1})
+				onDownloads(f, rangeRejections[name])
+
+				testfarm.PullAt(t, testfarm.AppRepo, d, f.Nodes...)
+				if got := f.Hub.Stats().Blobs[d.String()].Ranges; got == 0 {
+					t.Error("the upstream received no range request; want at least one")
+				}
+			})
+		})
+	}
+}
+
+// If the upstream has served a range before, a 403 is not caused by the Range header. The node keeps using ranges.
+func TestRejectedRangeIsKeptAfterPartialResponse(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.Start(t, testfarm.Options{Servers: 1})
+		pullWithCut := func(seed uint64) int64 {
+			d := testfarm.PutBlob(t, f, seed, mib, testfarm.AppRepo)
+			onDownloads(f, hub.Fault{Do: hub.CutAt, At: mib / 2, Count: 1})
+			testfarm.PullAt(t, testfarm.AppRepo, d, f.Nodes...)
+			return testfarm.UpstreamBytes(f, d)
+		}
+		pullWithCut(1)
+
+		stray := rangeRejections["403"]
+		stray.Count = 3
+		onDownloads(f, stray)
+		if got := pullWithCut(2); got != mib {
+			t.Errorf("the upstream sent %d bytes after stray 403 responses; want %d", got, mib)
+		}
 	})
 }
