@@ -31,7 +31,8 @@ const (
 // layers in the manifest. It skips earlier layers, because engines pull in order and already have them.
 //
 // Prefetching a large layer helps only while the network is idle. On a slow link, it would delay the layers that
-// clients are waiting for. Small layers have their own rules; see startSmall and ADR 47.
+// clients are waiting for, so it also stops when a pull is cancelled (see beginResponse). Small layers have their own
+// rules; see startSmall and ADR 47.
 type prefetcher struct {
 	cfg    Config
 	store  *blobstore.Store
@@ -45,6 +46,7 @@ type prefetcher struct {
 	slow      *recent.Set[string]              // upstreams that were recently slow
 	slots     chan struct{}                    // semaphore for maxPrefetches
 	small     *smallBudget
+	responses openResponses
 	fetches   sharedRequests // prefetches time out after timing.Prefetch, but a download continues if a client joins
 }
 
@@ -61,6 +63,7 @@ func newPrefetcher(names *resolver, swarms Swarms) *prefetcher {
 		slow:      recent.NewSet[string](slowBackoff),
 		slots:     make(chan struct{}, maxPrefetches),
 		small:     newSmallBudget(),
+		responses: openResponses{byRepo: map[oci.Repository]responseCount{}},
 		fetches:   sharedRequests{timeout: timing.Prefetch},
 	}
 }
@@ -76,13 +79,13 @@ func (p *prefetcher) onRequest(ctx context.Context, requested transfer.BlobReque
 }
 
 // onFirstPiece starts prefetching an image's next layers once the requested blob's first piece is available. waited is
-// how long that piece took to arrive. onFirstPiece does not block.
+// how long that piece took to arrive. It prefetches nothing if the client has left. onFirstPiece does not block.
 func (p *prefetcher) onFirstPiece(ctx context.Context, requested transfer.BlobRequest, waited time.Duration) {
 	repo := requested.Repository
 	if waited > p.cfg.SlowPiece {
 		p.slow.Add(repo.Upstream)
 	}
-	if !p.isEnabled() {
+	if !p.isEnabled() || ctx.Err() != nil {
 		return
 	}
 
@@ -94,7 +97,7 @@ func (p *prefetcher) onFirstPiece(ctx context.Context, requested transfer.BlobRe
 	}
 	for _, layer := range p.largeLayers(next) {
 		if !p.isStored(layer) {
-			key := blobKey(repo, layer.Digest).String()
+			key := largeKeyPrefix(repo) + layer.Digest.String()
 			p.fetches.start(ctx, key, func(ctx context.Context) { p.fetch(ctx, requested, layer) })
 		}
 	}

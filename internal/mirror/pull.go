@@ -102,8 +102,10 @@ func (m *Mirror) Blob(ctx context.Context, repo oci.Repository, d oci.Digest, ra
 		m.prefetch.onRequest(ctx, layer)
 	}
 
+	endResponse := m.prefetch.beginResponse(layer.Repository)
 	b, err := src.blob(ctx, ranged)
 	if err != nil {
+		endResponse(true)
 		if isOutage(err) {
 			m.names.failing.Add(layer.Repository.Upstream)
 		}
@@ -117,7 +119,7 @@ func (m *Mirror) Blob(ctx context.Context, repo oci.Repository, d oci.Digest, ra
 		m.prefetch.onFirstPiece(ctx, layer, time.Since(start))
 	}
 
-	return b, nil
+	return &watchedBlob{Blob: b, end: endResponse}, nil
 }
 
 // BlobLocation returns the URL to which the upstream redirects requests for the blob d, so that the client can follow a

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"net/http/httptrace"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -118,6 +119,17 @@ func (s *sharedRequests) start(ctx context.Context, key string, work func(contex
 		work(ctx)
 		return struct{}{}, nil
 	})
+}
+
+// cancelPrefix cancels the requests whose keys start with prefix. It does not wait for them to return.
+func (s *sharedRequests) cancelPrefix(prefix string) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for key, r := range s.inFlight {
+		if strings.HasPrefix(key, prefix) {
+			r.end()
+		}
+	}
 }
 
 func (r *sharedRequest) leave() {
