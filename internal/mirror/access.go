@@ -169,7 +169,8 @@ func (a *accessControl) decide(ctx context.Context, caller auth.Caller, k cacheK
 //
 // Some engines request every manifest and layer even after access to the repository was denied. lookUpOpen therefore
 // caches the denial and rejects requests for unknown digests without contacting the upstream. For manifests, it does so
-// only if the caller has no credentials, because a public manifest that appears private would grant a permission (P6).
+// only if this host has pulled private content from the repository, because the denial may concern just one tag. The
+// caller must also have no credentials, because a public manifest that appears private would grant a permission (P6).
 //
 // The cached denial is ignored if this node has served public or shared content from the repository. An engine that
 // received its manifest from this node might not fall back to the upstream, so rejecting a layer could fail the pull.
@@ -177,7 +178,8 @@ func (a *accessControl) decide(ctx context.Context, caller auth.Caller, k cacheK
 func (a *accessControl) lookUpOpen(ctx context.Context, caller auth.Caller, k cacheKey) (entry, error) {
 	rejectErr, wasDenied := a.denied.Get(k.repo)
 	_, servedOpen := a.servedOpen.Get(k.repo)
-	isCovered := k.kind == tracker.StatBlob || (k.kind == tracker.GetManifest && !hasUpstreamCredentials(caller))
+	coversManifests := !hasUpstreamCredentials(caller) && a.hasPulledPrivate(k.repo)
+	isCovered := k.kind == tracker.StatBlob || (k.kind == tracker.GetManifest && coversManifests)
 	if isCovered && wasDenied && !servedOpen {
 		if _, isKnown := a.names.latest(ctx, k, withoutCredentials); !isKnown {
 			return entry{}, rejectErr

@@ -6,6 +6,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/pullonce/pullonce/test/hub"
 	"github.com/pullonce/pullonce/test/testfarm"
 )
 
@@ -89,4 +90,23 @@ func TestCachedDenialRenewedByOneLayerRequest(t *testing.T) {
 			m.T.Errorf("upstream received %d more unauthorized layer requests; want 0", got)
 		}
 	})
+}
+
+// A denied tag does not show that the repository is private, so public images can still be pulled by digest (P16).
+func TestCachedDenialAllowsPublicPullByDigest(t *testing.T) {
+	t.Parallel()
+	for _, status := range []int{http.StatusUnauthorized, http.StatusForbidden} {
+		t.Run(fmt.Sprint(status), func(t *testing.T) {
+			inMirrorFarm(t, func(m mirrorFarm) {
+				m.Hub.SetPublic(testfarm.SecretRepo)
+				manifest := m.Push("latest", "public")
+				layer := m.PushBlob("layer")
+				m.Hub.MustFault(hub.Fault{Ref: "other", Do: hub.Status, Status: status})
+				m.wantAnonymousError("manifests/other", m.Agent)
+
+				m.Want(http.StatusOK, "", manifest, m.Agent)
+				m.Want(http.StatusOK, "", layer, m.Agent)
+			})
+		})
+	}
 }

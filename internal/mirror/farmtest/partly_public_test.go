@@ -106,11 +106,12 @@ func TestDenialIsCachedForEachTag(t *testing.T) {
 	})
 }
 
-// Docker 29 requests each manifest of a private image anonymously before it uses its token. These requests must not
-// reach the upstream. A request with a token still gets an anonymous lookup, which prevents the token from gaining a
-// permission by reading a public manifest (P6).
+// Docker 29 requests each manifest of a private image anonymously before it uses its token. Once the host has pulled
+// private content from the repository, these requests must not reach the upstream. A request with a token still gets an
+// anonymous lookup, which prevents the token from gaining a permission by reading a public manifest (P6).
 func TestDenialCoversAnonymousManifestDigests(t *testing.T) {
 	inMirrorFarm(t, func(m mirrorFarm) {
+		m.Want(http.StatusOK, "alice", m.Push("earlier", "earlier"), m.Agent)
 		r, _ := m.putSpreadImage(1)
 		byDigest := "manifests/" + r.manifest.Digest.String()
 		m.Want(http.StatusUnauthorized, "", testfarm.MirrorTag, m.Agent)
