@@ -190,7 +190,7 @@ func (a *accessControl) lookUpOpen(ctx context.Context, caller auth.Caller, k ca
 	if isRepositoryDenial(k, err) && !errors.Is(err, oci.ErrInconclusive) {
 		a.denied.Set(k.repo, err)
 	}
-	if isRateLimited(err) {
+	if isRateLimited(err) || isRateLimited(e.staleCause) {
 		a.names.served.unconfirmed.Add(k.repo)
 	}
 	return e, err

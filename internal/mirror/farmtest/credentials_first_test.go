@@ -117,6 +117,29 @@ func TestPublicImageStaysPublicAfterLoggedInPull(t *testing.T) {
 	}
 }
 
+// If a cached public tag moves while anonymous requests are rate limited, the new image's layers must still be
+// recorded as public, so that anonymous clients can pull them during an outage (P15).
+func TestPublicLayersStayPublicAfterStaleTag(t *testing.T) {
+	inMirrorFarm(t, func(m mirrorFarm) {
+		m.publish(m.Nodes...)
+		time.Sleep(testfarm.MirrorTagTTL)
+		_, objects := m.putSpreadImage(1)
+		m.limitAnonymous(hub.Manifest, hub.Token)
+
+		token := "Bearer " + m.token("bob")
+		for _, object := range objects {
+			m.wantWithToken(http.StatusOK, token, object, m.Agent)
+		}
+		m.wantFaulted()
+
+		m.failUpstream(http.StatusServiceUnavailable)
+		time.Sleep(2 * time.Second)
+		for _, blob := range objects[1:] {
+			m.Want(http.StatusOK, "", blob, m.Nodes...)
+		}
+	})
+}
+
 // limitAnonymous makes the upstream return 429 for all anonymous requests of the given kinds.
 func (m mirrorFarm) limitAnonymous(kinds ...hub.Kind) {
 	for _, kind := range kinds {
