@@ -46,6 +46,7 @@ type blobSwarm struct {
 	reader   atomic.Pointer[upstreamRead] // non-nil in the reading state
 	// fromUpstream is true while this node downloads the blob from the upstream, and after that download succeeds.
 	fromUpstream atomic.Bool
+	rateLimited  atomic.Bool // this node's latest download from the upstream failed with status 429
 
 	// Events received by run.
 	ticks      chan struct{}      // the swarm is due for a check

@@ -21,6 +21,8 @@ type blocklist struct {
 	// refuted holds the blobs whose piece list was found to be corrupt. Interrupted downloads of these blobs are not
 	// resumed: nodes share piece lists, so any saved list is probably corrupt too.
 	refuted *recent.Set[oci.Digest]
+	// limited holds the blobs that another node has just given up on because of the upstream's rate limit.
+	limited *recent.Set[oci.Digest]
 }
 
 type blobNode struct {
@@ -34,6 +36,7 @@ func newBlocklist(t *tracker.Tracker) *blocklist {
 		parents: recent.NewSet[blobNode](timing.HintTTL),
 		unable:  recent.NewSet[blobNode](timing.HintTTL),
 		refuted: recent.NewSet[oci.Digest](timing.BanDuration),
+		limited: recent.NewSet[oci.Digest](timing.HintTTL),
 	}
 }
 

@@ -132,10 +132,9 @@ func (d *demand) IsHosted() bool { return d.hosted(d.Access().Repository) }
 // to try. If the upstream rejected the request, the same repository may be tried again with different credentials. If
 // the upstream failed, for example because of an outage or a rate limit, the repository is skipped.
 func (d *demand) nextAccess(err error) bool {
-	_, isLimited := errors.AsType[*oci.TooManyRequestsError](err)
 	_, isFarmError := errors.AsType[oci.FarmError](err)
 	_, hasStatus := errors.AsType[*oci.StatusError](err)
-	hasFailed := isLimited || hasStatus || (errors.Is(err, oci.ErrUnavailable) && !isFarmError)
+	hasFailed := isRateLimit(err) || hasStatus || (errors.Is(err, oci.ErrUnavailable) && !isFarmError)
 	if !hasFailed && !isRepositoryError(err) {
 		return false
 	}

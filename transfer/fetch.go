@@ -37,9 +37,11 @@ func (s *blobSwarm) fetch(ctx context.Context) error {
 			localErr = s.fetchLocally(ctx, a)
 			return localErr
 		},
-		// If the upstream returns a server error to this node, retry through the successor. This one retry serves all
-		// registered nodes.
-		SecondTry: func(err error, isLocal bool) bool { return isLocal && errors.Is(err, oci.ErrServerStatus) },
+		// If the upstream returns a server error to this node or keeps limiting its rate, retry through the successor.
+		// This one retry serves all registered nodes.
+		SecondTry: func(err error, isLocal bool) bool {
+			return isLocal && (errors.Is(err, oci.ErrServerStatus) || isRateLimit(err))
+		},
 	}
 
 	localOnly := false
@@ -67,6 +69,11 @@ func (s *blobSwarm) fetch(ctx context.Context) error {
 		localOnly = errors.Is(localErr, oci.ErrDenied) && s.demand.Access().Node != ""
 	}
 	return nil
+}
+
+func isRateLimit(err error) bool {
+	_, ok := errors.AsType[*oci.TooManyRequestsError](err)
+	return ok
 }
 
 // thisNode implements search.Request.Owner for a local-only search.
@@ -116,6 +123,7 @@ func (s *blobSwarm) fetchFrom(ctx context.Context, m member.Member, without []st
 		local:     s.local,
 		stored:    s.stored,
 		opened:    s.registered,
+		limited:   s.rateLimited.Load(),
 	}
 	err := call.register(ctx, without, token)
 	if s.local.isWhole() {
@@ -174,7 +182,11 @@ func (s *blobSwarm) fetchLocally(ctx context.Context, a search.Attempt) error {
 		return err
 	}
 
-	return s.readUpstream(ctx, claim, s.newReader())
+	reader := s.newReader()
+	if s.blocklist.limited.Has(s.digest) { // a second wait would delay the engines' fallback to the upstream
+		reader.SkipRateLimitWait()
+	}
+	return s.readUpstream(ctx, claim, reader)
 }
 
 // readUpstream downloads the pieces that no peer can supply, then releases claim. It returns a MovedError if another
@@ -186,6 +198,7 @@ func (s *blobSwarm) readUpstream(ctx context.Context, claim *tracker.Claim, read
 	s.readers <- &upstreamRead{reader, stop}
 	s.fromUpstream.Store(true)
 	err := reader.Run(ctx)
+	s.rateLimited.Store(isRateLimit(err))
 	if err != nil && !s.local.isWhole() {
 		s.fromUpstream.Store(false)
 	}

@@ -28,6 +28,7 @@ type parentRegistration struct {
 	local    *localBlob
 	stored   <-chan struct{} // closed once the store has accepted or rejected the blob
 	opened   chan<- bool     // receives the result of isCrossZone when the stream opens
+	limited  bool            // this node's own download has failed with status 429
 
 	link   *parent
 	stream transferpb.Transfer_RegisterClient
@@ -93,6 +94,7 @@ func (c *parentRegistration) open(ctx context.Context, without []string, token s
 		Refuted:       c.blocklist.refuted.Has(c.local.digest),
 		Token:         token,
 		LikelyPrivate: access.LikelyPrivate,
+		RateLimited:   c.limited,
 		DownloadLimit: c.peers.Download.Rate(),
 		Delegated:     c.rootPath.isDelegate(c.parent.ID),
 	}

@@ -64,6 +64,9 @@ func (mgr *Manager) Register(stream transferpb.Transfer_RegisterServer) error {
 	if q.GetRefuted() {
 		mgr.blocklist.refuted.Add(d)
 	}
+	if q.GetRateLimited() {
+		mgr.blocklist.limited.Add(d)
+	}
 
 	s, moved, err := mgr.swarmFor(d, repo, q)
 	if err != nil {

@@ -290,6 +290,7 @@ type RegisterRequest struct {
 	Refuted       bool                   `protobuf:"varint,24,opt,name=refuted,proto3" json:"refuted,omitempty"`                                  // the blob recently had a corrupt piece list, so do not use restored lists
 	OtherHolders  int32                  `protobuf:"varint,25,opt,name=other_holders,json=otherHolders,proto3" json:"other_holders,omitempty"`    // number of other holders in the sender's zone, learned from a redirect
 	LikelyPrivate bool                   `protobuf:"varint,26,opt,name=likely_private,json=likelyPrivate,proto3" json:"likely_private,omitempty"` // only private manifests list the blob, so try token before anonymous access
+	RateLimited   bool                   `protobuf:"varint,27,opt,name=rate_limited,json=rateLimited,proto3" json:"rate_limited,omitempty"`       // the sender has given up after status 429, so the receiver must not wait for it again
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -467,6 +468,13 @@ func (x *RegisterRequest) GetOtherHolders() int32 {
 func (x *RegisterRequest) GetLikelyPrivate() bool {
 	if x != nil {
 		return x.LikelyPrivate
+	}
+	return false
+}
+
+func (x *RegisterRequest) GetRateLimited() bool {
+	if x != nil {
+		return x.RateLimited
 	}
 	return false
 }
@@ -1307,7 +1315,7 @@ const file_proto_transfer_transfer_proto_rawDesc = "" +
 	"\x04Node\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x18\n" +
 	"\aaddress\x18\x02 \x01(\tR\aaddress\x12\x12\n" +
-	"\x04zone\x18\x03 \x01(\tR\x04zone\"\xf3\x04\n" +
+	"\x04zone\x18\x03 \x01(\tR\x04zone\"\x96\x05\n" +
 	"\x0fRegisterRequest\x12\x16\n" +
 	"\x06digest\x18\x01 \x01(\tR\x06digest\x12\x1a\n" +
 	"\bupstream\x18\x02 \x01(\tR\bupstream\x12\x1e\n" +
@@ -1334,7 +1342,8 @@ const file_proto_transfer_transfer_proto_rawDesc = "" +
 	"\tdelegated\x18\x17 \x01(\bR\tdelegated\x12\x18\n" +
 	"\arefuted\x18\x18 \x01(\bR\arefuted\x12#\n" +
 	"\rother_holders\x18\x19 \x01(\x05R\fotherHolders\x12%\n" +
-	"\x0elikely_private\x18\x1a \x01(\bR\rlikelyPrivate\"\xa9\x04\n" +
+	"\x0elikely_private\x18\x1a \x01(\bR\rlikelyPrivate\x12!\n" +
+	"\frate_limited\x18\x1b \x01(\bR\vrateLimited\"\xa9\x04\n" +
 	"\rRegisterReply\x12+\n" +
 	"\x05error\x18\x01 \x01(\v2\x15.pullonce.peers.ErrorR\x05error\x12\x16\n" +
 	"\x06inline\x18\x02 \x01(\fR\x06inline\x12\x1b\n" +

@@ -60,6 +60,7 @@ type Reader struct {
 	isTrial      atomic.Bool
 	isRequesting atomic.Bool
 
+	skipsWait        bool        // see SkipRateLimitWait
 	slot             *queueSlot  // held while pieces are read
 	sizeFromManifest bool        // the upstream reported no size, so the manifest's size was used
 	sizeVerified     atomic.Bool // the list's size has been verified against the digest
@@ -73,6 +74,10 @@ func (u *Upstreams) NewReader(d oci.Digest, local Blob, demand Demand) *Reader {
 // SetTrial sets whether the download is a trial: a speculative download of a blob that another node is also
 // downloading. A trial uses only one connection.
 func (r *Reader) SetTrial(isTrial bool) { r.isTrial.Store(isTrial) }
+
+// SkipRateLimitWait makes the Reader fail immediately if the upstream returns status 429 before it has sent any data.
+// Call it before Run.
+func (r *Reader) SkipRateLimitWait() { r.skipsWait = true }
 
 // CheckGaps wakes the Reader to look for pieces that other nodes are no longer expected to send.
 func (r *Reader) CheckGaps() { chans.Notify(r.gaps) }
@@ -101,7 +106,8 @@ func (r *Reader) Run(ctx context.Context) error {
 }
 
 func (r *Reader) blob() upstreamBlob {
-	return upstreamBlob{access: r.demand.Access(), digest: r.digest, slot: r.slot}
+	arrived, _ := r.Arrived()
+	return upstreamBlob{access: r.demand.Access(), digest: r.digest, slot: r.slot, noWait: r.skipsWait && arrived == 0}
 }
 
 // fillGaps downloads missing pieces from the upstream until the blob is complete. It stays idle as long as other nodes

@@ -94,6 +94,7 @@ type upstreamBlob struct {
 	access Access
 	digest oci.Digest
 	slot   *queueSlot // nil for pass-through requests
+	noWait bool       // do not retry after status 429
 }
 
 // Open is like Upstream.Blob, but is intended for data that is passed through without being stored. It bypasses the
@@ -123,7 +124,7 @@ func (u *Upstreams) open(ctx context.Context, blob upstreamBlob, part Range) (Bo
 	meter := progress.From(ctx)
 	body, err := u.upstream.Blob(ctx, r, d, part)
 	retryAfter, ok := mayRetry(err)
-	if !ok {
+	if !ok || blob.noWait {
 		return body, err
 	}
 
