@@ -38,7 +38,8 @@ var promises = []string{
 	"Outlasts: during an upstream outage, every fully cached image that needs no upstream authorization can be " +
 		"pulled by digest, or by a tag that is not known to have moved",
 	"No harm: a pull that succeeds without Pullonce also succeeds with it, returns the same digest, and is not " +
-		"much slower, apart from the [known limitations](../CHANGELOG.md#known-limitations) and " +
+		"much slower, apart from the [known limitations](../CHANGELOG.md#known-limitations), " +
+		"[exceptions during faults](../docs/failures.md#when-a-direct-pull-does-better) and " +
 		"[protocol corner cases](../docs/compatibility.md#protocol-corner-cases)",
 	"Polite: an upstream failure causes a bounded number of requests per pulling host, and they stop once the " +
 		"clients disconnect",

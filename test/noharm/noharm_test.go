@@ -1,0 +1,281 @@
+package noharm
+
+import (
+	"encoding/json"
+	"flag"
+	"fmt"
+	"maps"
+	"math/rand/v2"
+	"slices"
+	"sync"
+	"testing"
+
+	"github.com/pullonce/pullonce/test/testfarm"
+	"github.com/pullonce/pullonce/test/testsize"
+)
+
+var (
+	replayed = flag.String("scenario", "", "scenario for TestReplay, as printed by a failure")
+	first    = flag.Uint64("first", 1, "first random seed to run")
+	seeds    = flag.Uint64("seeds", 0, "last random seed to run; the default is 500 in make test-long")
+)
+
+var engines = []engineKind{docker, containerd, podman}
+
+// catalogue returns every fault with its typical parameters, for all hosts and without a time limit.
+func catalogue() (all []fault) {
+	add := func(kind faultKind, on service, values ...int) {
+		for _, n := range values {
+			all = append(all, fault{Kind: kind, Service: on, N: n})
+		}
+	}
+
+	for _, on := range []service{registry, tokens, cdn} {
+		for _, kind := range []faultKind{refused, dropped, reset, silent} {
+			add(kind, on, 0)
+		}
+		add(slowConnect, on, 5, 20)
+		add(late, on, 10, 20)
+	}
+	for _, on := range []service{registry, tokens, cdn, oneTag} {
+		add(status, on, 400, 401, 403, 404, 429, 503)
+	}
+
+	add(late, cdn, 45, 90)
+	add(crawl, cdn, 16)
+	add(trickle, cdn, 45)
+	add(hold, cdn, 45, 90)
+	add(pause, cdn, 25)
+	add(rangeStatus, cdn, 403, 416, 501)
+	for _, kind := range []faultKind{cut, corrupt, rangeReset, rangeIgnored, expired} {
+		add(kind, cdn, 0)
+	}
+
+	add(fewDownloads, cdn, 2)
+	add(thinLink, "", 2)
+	add(slowLAN, "", 2)
+	return all
+}
+
+func (f fault) needsRanges() bool {
+	return f.Kind == rangeStatus || f.Kind == rangeReset || f.Kind == rangeIgnored
+}
+
+// isSiteWide reports whether the fault cannot be limited to some hosts.
+func (f fault) isSiteWide() bool { return f.Kind == fewDownloads || f.Kind == thinLink }
+
+// withOtherTag adds the pulls that make a fault for one tag take effect. Each host requests that tag shortly before
+// its own pull.
+func (s scenario) withOtherTag() scenario {
+	if !slices.ContainsFunc(s.Faults, func(f fault) bool { return f.Service == oneTag }) {
+		return s
+	}
+
+	var pulls []pull
+	for _, p := range s.Pulls {
+		pulls = append(pulls, pull{Host: p.Host, At: p.At, OtherTag: true})
+		p.At += 2
+		pulls = append(pulls, p)
+	}
+	s.Pulls = pulls
+	return s
+}
+
+// sweep returns scenarios that apply each fault on its own, in three ways: permanently to a single host, for a while to
+// all of three hosts, and permanently to one of three hosts. Successive scenarios use different engines, except that
+// Podman gets the last variant, because it cannot hide a failure by falling back to the registry.
+func sweep() (all []scenario) {
+	for n, f := range catalogue() {
+		add := func(engine engineKind, f fault, pulls ...pull) {
+			sc := scenario{Hosts: 1, Engine: engine, Image: smallImage, Pulls: pulls, Faults: []fault{f}}
+			if len(pulls) > 1 {
+				sc.Hosts = 3
+			}
+			if f.needsRanges() {
+				sc.Image = largeImage
+			}
+			all = append(all, sc.withOtherTag())
+		}
+
+		if f.needsRanges() { // the image is expensive, and the other engines would fall back
+			add(podman, f, pull{})
+			continue
+		}
+		add(engines[n%3], f, pull{ByDigest: f.Service == oneTag})
+
+		brief := f
+		brief.Seconds = 20
+		add(engines[(n+1)%3], brief, pull{Host: 1}, pull{Host: 2, At: 25})
+
+		if f.isSiteWide() || f.Service == oneTag {
+			continue
+		}
+		affected := []int{0} // the server
+		if f.Kind == pause || f.Kind == cut || f.Kind == corrupt {
+			affected = []int{0, 1, 2} // any host may own the only layer that reaches faultOffset
+		}
+		for _, host := range affected {
+			f.Hosts = []int{host}
+			add(podman, f, pull{Host: (host + 1) % 3}, pull{Host: (host + 2) % 3})
+		}
+	}
+
+	everyHost := make([]pull, 12)
+	for i := range everyHost {
+		everyHost[i].Host = i
+	}
+	return append(all,
+		scenario{3, 0, docker, heavyImage, []pull{{Host: 1, Cancel: 10}}, []fault{{Kind: thinLink, N: 4}}},
+		scenario{3, 0, podman, deepImage, everyHost[:1], []fault{{Kind: fewDownloads, N: 2, Service: cdn}}},
+		scenario{12, 0, docker, deepImage, everyHost, []fault{{Kind: thinLink, N: 8}}},
+		scenario{12, 0, podman, smallImage, everyHost, []fault{{Kind: hold, N: 45, Service: cdn}}},
+	)
+}
+
+// randomScenario returns the scenario for a seed.
+func randomScenario(seed uint64) scenario {
+	r := rand.New(rand.NewPCG(seed, 0))
+	sc := scenario{
+		Hosts:  oneOf(r, 1, 3, 3, 12),
+		Seed:   seed,
+		Engine: oneOf(r, engines...),
+		Image:  oneOf(r, smallImage, deepImage),
+	}
+	someHosts := func(most int) []int { return r.Perm(sc.Hosts)[:1+r.IntN(most)] }
+
+	for range 1 + r.IntN(2) {
+		f := oneOf(r, catalogue()...)
+		if sc.Hosts > 1 && !f.isSiteWide() && r.IntN(2) == 0 {
+			f.Hosts = someHosts(sc.Hosts/3 + 1)
+		}
+		f.Seconds = oneOf(r, 0, 0, 5, 20, 45)
+		if f.Service == cdn && r.IntN(4) == 0 {
+			f.First = 1 + r.IntN(2)
+		}
+		if f.needsRanges() {
+			sc.Image = largeImage
+		}
+		sc.Faults = append(sc.Faults, f)
+	}
+
+	for _, host := range someHosts(min(sc.Hosts, 6)) {
+		sc.Pulls = append(sc.Pulls, pull{
+			Host:     host,
+			At:       oneOf(r, 0, 0, 0, 3, 25),
+			Cancel:   oneOf(r, 0, 0, 0, 0, 0, 7),
+			ByDigest: r.IntN(4) == 0,
+		})
+	}
+	return sc.withOtherTag()
+}
+
+func oneOf[T any](r *rand.Rand, values ...T) T { return values[r.IntN(len(values))] }
+
+// A tally collects the results of a test's scenarios.
+type tally struct {
+	mu       sync.Mutex
+	ran      int
+	faulted  map[faultKind]bool // the kinds of fault that affected a farm
+	excepted map[string]int     // number of scenarios that needed each exception
+}
+
+// check runs the scenarios as parallel subtests, and fails those that have a violation without an exception. The tally
+// is complete when the test's cleanup functions run.
+func check(t *testing.T, scenarios []scenario, name func(i int) string) *tally {
+	t.Helper()
+	built := buildImages(t)
+	results := &tally{faulted: map[faultKind]bool{}, excepted: map[string]int{}}
+	t.Cleanup(func() {
+		for _, exception := range slices.Sorted(maps.Keys(results.excepted)) {
+			t.Logf("%d of %d scenarios matched the exception %q", results.excepted[exception], results.ran, exception)
+		}
+	})
+
+	for i, sc := range scenarios {
+		t.Run(name(i), func(t *testing.T) {
+			testfarm.Test(t, func(t *testing.T) {
+				violations, wasFaulted := compare(t, sc, built[sc.Image])
+				results.add(sc, wasFaulted, excuse(t, violations))
+				if t.Failed() {
+					t.Logf("to replay: go test ./test/noharm -v -run TestReplay -scenario '%v'", sc)
+				}
+			})
+		})
+	}
+	return results
+}
+
+// excuse fails the test for each violation that matches no exception, and returns the exceptions that matched.
+func excuse(t *testing.T, violations []violation) map[string]bool {
+	t.Helper()
+	matched := map[string]bool{}
+	for _, v := range violations {
+		i := slices.IndexFunc(exceptions, func(e exception) bool { return v.pull != nil && e.matches(v) })
+		if i < 0 {
+			t.Errorf("%s; want the farm to do no worse", v.text)
+			continue
+		}
+		t.Logf("exception %q: %s; scenario: %v", exceptions[i].name, v.text, v.scenario)
+		matched[exceptions[i].name] = true
+	}
+	return matched
+}
+
+func (r *tally) add(sc scenario, wasFaulted bool, matched map[string]bool) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+
+	r.ran++
+	if wasFaulted && len(sc.Faults) == 1 {
+		r.faulted[sc.Faults[0].Kind] = true
+	}
+	for name := range matched {
+		r.excepted[name]++
+	}
+}
+
+// Under any single fault, a pull through the farm succeeds if a direct pull does, and is not much slower. Upstream
+// traffic stops soon after the clients have left (P16, P17).
+func TestSweepOfSingleFaults(t *testing.T) {
+	testsize.Heavy(t)
+	scenarios := sweep()
+	results := check(t, scenarios, func(i int) string { return fmt.Sprint(i, "-", scenarios[i].Faults[0].Kind) })
+
+	t.Cleanup(func() {
+		if results.ran < len(scenarios) { // -run has selected only some scenarios
+			return
+		}
+		for _, f := range catalogue() {
+			if !results.faulted[f.Kind] {
+				t.Errorf("the fault %q never affected a farm; want at least one scenario in which it does", f.Kind)
+			}
+		}
+	})
+}
+
+// The comparison also holds for random combinations of hosts, pulls and faults (P16, P17).
+func TestRandomScenarios(t *testing.T) {
+	last := *seeds
+	if last == 0 && !testsize.Long() {
+		t.Skip("runs in make test-long, or with -seeds")
+	}
+	if last == 0 {
+		last = 500
+	}
+
+	var scenarios []scenario
+	for seed := *first; seed <= last; seed++ {
+		scenarios = append(scenarios, randomScenario(seed))
+	}
+	check(t, scenarios, func(i int) string { return fmt.Sprint("seed-", scenarios[i].Seed) })
+}
+
+func TestReplay(t *testing.T) {
+	if *replayed == "" {
+		t.Skip("runs only with -scenario")
+	}
+
+	var sc scenario
+	testfarm.NoError(t, json.Unmarshal([]byte(*replayed), &sc))
+	check(t, []scenario{sc}, func(int) string { return "scenario" })
+}
