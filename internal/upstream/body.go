@@ -20,6 +20,10 @@ const minFirstRead = time.Second
 // scannedBytes is the length of the start of a response in which a virus scanner may hold or trickle the data.
 const scannedBytes = 1 << 20
 
+// failedScanCost is the number of additional retries that a response uses up if it still stalls after the longer wait
+// for a scanner. Without it, a permanent stall would take four times as long to fail.
+const failedScanCost = 3
+
 // A response is a successful (200 or 206) upstream response. Reads enforce the stall timeout, the minimum rate and the
 // rate limits. It holds a request slot until closed.
 type response struct {

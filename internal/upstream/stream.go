@@ -249,7 +249,12 @@ func (s *Stream) discardSkipped() error {
 
 // resume reopens the stream after a read returned err. It returns nil if reading can continue.
 func (s *Stream) resume(err error) error {
-	_ = s.body.Load().Close()
+	body := s.body.Load()
+	_ = body.Close()
+	if body.expectsScan && body.stalledAtStart() {
+		s.request.budget.spent += failedScanCost
+	}
+
 	for s.request.budget.retry(s.ctx, err) {
 		if err = s.open(); err == nil {
 			return nil

@@ -82,6 +82,21 @@ func TestScannerWaitIsLimitedByTimeout(t *testing.T) {
 	})
 }
 
+// Waiting for a scanner must not multiply the time until a permanent stall fails and the engine can fall back (P16).
+func TestScannerWaitIsNotRepeatedForEveryRetry(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.Start(t, testfarm.Options{Servers: 1})
+		d := testfarm.PutBlob(t, f, 1, 3*mib, testfarm.AppRepo)
+		onDownloads(f, hub.Fault{Do: hub.Hold, At: 4096, Wait: time.Hour})
+
+		start := time.Now()
+		if err := f.Nodes[0].Pull(t.Context(), testfarm.AppRepo, d); err == nil {
+			t.Error("the pull succeeded although every response stalls; want an error")
+		}
+		testfarm.WantWithin(t, "the failure", time.Since(start), 140*time.Second)
+	})
+}
+
 // rangeRejections lists the ways in which a firewall may reject a request with a Range header.
 var rangeRejections = map[string]hub.Fault{
 	"400":   {Ranged: true, Do: hub.Status, Status: http.StatusBadRequest},
