@@ -217,7 +217,8 @@ func (mgr *Manager) upstreamNodeFor(d oci.Digest, repo oci.Repository, q *transf
 
 	// If the sender is in another zone, let it download the blob there, since no node in this zone has requested the
 	// blob. If that fails, the sender registers with this node again.
-	if m, _ := view.Member(caller); m.Egress && mgr.isInOtherZone(caller) && !mgr.isHosted(repo) && !alreadyTried {
+	mayDownload := !alreadyTried && !q.GetRateLimited() && !mgr.isHosted(repo)
+	if m, _ := view.Member(caller); m.Egress && mgr.isInOtherZone(caller) && mayDownload {
 		mgr.tracker.AddPartialHolder(d, caller)
 		return caller
 	}

@@ -5,6 +5,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/pullonce/pullonce/node"
 	"github.com/pullonce/pullonce/test/hub"
 	"github.com/pullonce/pullonce/test/testfarm"
 	"github.com/pullonce/pullonce/test/testsize"
@@ -29,6 +30,20 @@ func TestRateLimitedOwnerFailsOverToSuccessor(t *testing.T) {
 		if got := testfarm.UpstreamBytes(f, d); got != mib {
 			t.Errorf("the upstream sent %d bytes; want %d", got, mib)
 		}
+	})
+}
+
+// A successor in another zone must not send the download back to the rate-limited owner (P16).
+func TestRateLimitedOwnerFailsOverToOtherZone(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 1, Change: func(i int, c *node.Config) {
+			c.Zone = []string{"a", "b"}[i]
+		}})
+		d := testfarm.PutBlob(t, f, 1, mib, testfarm.AppRepo)
+		limitDownloads(f, f.Owner(d))
+
+		took := testfarm.StartPulls(t, testfarm.BlobPull(t, d), f.Owner(d))()
+		testfarm.WantWithin(t, "the pull", took, 47*time.Second)
 	})
 }
 
