@@ -26,8 +26,8 @@ func largeKeyPrefix(repo oci.Repository) string { return "large " + repo.String(
 //
 // A cancelled pull shows only in responses that end early. If one did, the repository's large prefetches are cancelled
 // when its last response ends. Cancelling them sooner would slow down other clients that pull the same image. If the
-// engine retries, its next request restarts the prefetches, and their downloads continue in the meantime for
-// timing.Linger.
+// engine retries, its next request for a whole layer can restart the prefetches. Their downloads continue in the
+// meantime for timing.Linger.
 func (p *prefetcher) beginResponse(repo oci.Repository) (end func(early bool)) {
 	update := func(change int, early bool) {
 		p.responses.mu.Lock()

@@ -8,7 +8,8 @@
 // To keep the comparison fair, a fault depends only on the host, the service and the time. The farm sends different
 // requests than an engine, so only requests for a blob's content are ever counted, separately for each host and blob.
 //
-// A failure prints its scenario, which you can replay:
+// A failure prints a command that replays its scenario. The fields are defined in scenario_test.go and faults_test.go:
 //
-//	go test ./test/noharm -v -run TestReplay -scenario '{"Hosts":1,...}'
+//	go test ./test/noharm -v -run TestReplay -scenario '{"Hosts": 1, "Engine": "docker", "Image": "small",
+//		"Pulls": [{"Host": 0}], "Faults": [{"Kind": "hold", "N": 45, "Service": "cdn"}]}'
 package noharm

@@ -299,6 +299,7 @@ func compare(t *testing.T, sc scenario, i *image) (violations []violation, wasFa
 
 	anySucceeded := slices.ContainsFunc(direct, func(o outcome) bool { return o.succeeded })
 	if !anySucceeded && !slices.ContainsFunc(sc.Pulls, func(p pull) bool { return p.Cancel > 0 }) {
+		t.Log("no direct pull succeeded, so there is nothing to compare")
 		return nil, false
 	}
 
