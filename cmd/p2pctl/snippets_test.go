@@ -4,9 +4,12 @@ package main
 
 import (
 	"encoding/pem"
+	"errors"
 	"fmt"
 	"net/http"
 	"net/http/httptest"
+	"os"
+	"path/filepath"
 	"regexp"
 	"strings"
 	"testing"
@@ -44,6 +47,11 @@ func testUpstreamSnippets(t *testing.T) {
 	secure := httptest.NewTLSServer(http.NotFoundHandler())
 	defer secure.Close()
 	ca := pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: secure.Certificate().Raw})
+	caFile := writeTempFile(t, "ca.crt", string(ca))
+	// If the node could not read the file, the advice would refer to a copy of it.
+	if err := errors.Join(os.Chmod(caFile, 0o644), os.Chmod(filepath.Dir(caFile), 0o755)); err != nil {
+		t.Fatal(err)
+	}
 
 	m := engineconfig.Mirror{
 		Address:      "127.0.0.1:5000",
@@ -54,7 +62,7 @@ func testUpstreamSnippets(t *testing.T) {
 	for name, settings := range map[string]string{
 		"http": fmt.Sprintf("[host.%q]\n", plain.URL),
 		"path": fmt.Sprintf("[host.%q]\noverride_path = true\n", plain.URL+"/v2/proxy"),
-		"ca":   fmt.Sprintf("[host.%q]\nca = %q\n", secure.URL, writeTempFile(t, "ca.crt", string(ca))),
+		"ca":   fmt.Sprintf("[host.%q]\nca = %q\n", secure.URL, caFile),
 		// Use an IPv4-mapped address so that the test also runs on machines without IPv6.
 		"ipv6": fmt.Sprintf("[host.%q]\n", strings.Replace(plain.URL, "127.0.0.1", "[::ffff:127.0.0.1]", 1)),
 	} {
