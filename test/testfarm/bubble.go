@@ -40,7 +40,7 @@ func Test(t *testing.T, test func(t *testing.T)) {
 	TestFor(t, maxVirtualTime, test)
 }
 
-// TestFor is like Test, but allows the given virtual time. Idle nodes use CPU time too, so keep the farm small.
+// TestFor is like Test, but sets the virtual time limit. Idle nodes also use CPU time, so keep the farm small.
 func TestFor(t *testing.T, limit time.Duration, test func(t *testing.T)) {
 	t.Helper()
 	t.Parallel()

@@ -167,8 +167,8 @@ type registrySettings struct {
 // mirrorCAPath is the suggested location for the CA certificate of a mirror.
 const mirrorCAPath = "/etc/p2pd/mirror-ca.crt"
 
-// mayBeReadByNode reports whether other users may have access to the file at path and its directory. The node does not
-// run as root, and fails to start if it cannot read a file in its configuration.
+// mayBeReadByNode reports whether the modes of the file at path and its directory allow any user to read the file. It
+// returns true if they cannot be checked. The node does not run as root, and does not start if it cannot read ca_file.
 func mayBeReadByNode(path string) bool {
 	denies := func(path string, access os.FileMode) bool {
 		info, err := os.Stat(path)
