@@ -9,6 +9,7 @@ import (
 	"net/netip"
 
 	"github.com/pullonce/pullonce/internal/farm/gossip"
+	"github.com/pullonce/pullonce/internal/farm/member"
 )
 
 // findAddress determines the peer and gossip addresses to advertise. Each defaults to its listen address. A wildcard IP
@@ -26,7 +27,24 @@ func (n *Node) findAddress(ctx context.Context) {
 	}
 
 	n.cfg.PeerAdvertise = advertise(cmp.Or(n.cfg.PeerAdvertise, n.cfg.PeerListen))
+	n.peerIsGuess = n.route != nil && n.route.IsGuess() // so far, only the peer address can have set n.route
 	n.cfg.Gossip.Advertise = advertise(cmp.Or(n.cfg.Gossip.Advertise, n.cfg.Gossip.Listen))
+}
+
+// nextPeerAddress returns the peer address that the node will advertise if the host at first becomes its first member.
+// It returns "" if the address would not change. Only a node that has guessed its address switches to the network of
+// its first member (see awaitNewAddress).
+func (n *Node) nextPeerAddress(first netip.Addr) string {
+	if !n.peerIsGuess || len(n.directory.findOthers(func(*member.Member) bool { return true })) > 0 {
+		return ""
+	}
+
+	route, ok := gossip.RouteToMember(n.cfg.forRoute(), first)
+	if !ok || route.From == n.route.From {
+		return ""
+	}
+	_, port, _ := net.SplitHostPort(n.gossip.Self().PeerAddr) // the node formatted this address itself
+	return net.JoinHostPort(route.From.String(), port)
 }
 
 // forRoute returns the configuration to pass to gossip.FindRoute. The node advertises one IP address for both gossip

@@ -92,6 +92,7 @@ type Node struct {
 	monitor   *monitor.Monitor
 
 	route        *gossip.Route // nil unless the node's address was detected automatically
+	peerIsGuess  bool          // the peer address was detected without a route to a seed or member
 	peerListener net.Listener
 	peerServer   *grpc.Server
 	registry     registryServer

@@ -31,12 +31,13 @@ func (n *Node) openTrust() (err error) {
 	cfg.HasJoin = len(n.cfg.Gossip.Seeds) > 0
 
 	n.trust, err = trust.Open(cfg, trust.Deps{
-		Network:       n.cfg.Network,
-		Others:        func(keep func(*member.Member) bool) []member.Member { return n.directory.findOthers(keep) },
-		JoinAddresses: n.joinAddresses,
-		PeerAddress:   func() string { return n.gossip.Self().PeerAddr },
-		Conn:          n.conn,
-		Changed:       n.announceTrust,
+		Network:         n.cfg.Network,
+		Others:          func(keep func(*member.Member) bool) []member.Member { return n.directory.findOthers(keep) },
+		JoinAddresses:   n.joinAddresses,
+		PeerAddress:     func() string { return n.gossip.Self().PeerAddr },
+		NextPeerAddress: n.nextPeerAddress,
+		Conn:            n.conn,
+		Changed:         n.announceTrust,
 	}, n.log)
 	if err != nil {
 		return err

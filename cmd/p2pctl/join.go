@@ -233,11 +233,13 @@ func (a *app) checkPorts(ctx context.Context) error {
 		return err
 	}
 
+	const ifNAT = ", or set peer.advertise and gossip.advertise if this host is behind NAT"
 	if !slices.ContainsFunc(probes.Members, func(m adminapi.MemberProbe) bool { return m.ReachesBack }) {
-		return errors.New("no member can connect to " + n.Addresses.Peer + ": open that TCP port on all hosts")
+		return errors.New("no member can connect to " + n.Addresses.Peer + ": open that TCP port on all hosts" + ifNAT)
 	}
 	if !slices.ContainsFunc(probes.Members, func(m adminapi.MemberProbe) bool { return m.UDP }) {
-		return errors.New("no gossip received on " + n.Addresses.Gossip + " over UDP: open that port on all hosts")
+		return errors.New(
+			"no gossip received on " + n.Addresses.Gossip + " over UDP: open that port on all hosts" + ifNAT)
 	}
 	return nil
 }

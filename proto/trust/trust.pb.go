@@ -100,9 +100,12 @@ type JoinReply struct {
 	// The host:port of the sender's peer listener, so that the joining node can check that it is reachable.
 	PeerAddress string `protobuf:"bytes,7,opt,name=peer_address,json=peerAddress,proto3" json:"peer_address,omitempty"`
 	// With refusal: an operator has removed the token, or revoked the node.
-	Revoked       bool `protobuf:"varint,8,opt,name=revoked,proto3" json:"revoked,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Revoked bool `protobuf:"varint,8,opt,name=revoked,proto3" json:"revoked,omitempty"`
+	// With certificate: the host:port that the sender will advertise once the joining node is a member. It is set only if
+	// the sender has no members and has guessed peer_address. The joining node tries it if peer_address is unreachable.
+	NextPeerAddress string `protobuf:"bytes,9,opt,name=next_peer_address,json=nextPeerAddress,proto3" json:"next_peer_address,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *JoinReply) Reset() {
@@ -189,6 +192,13 @@ func (x *JoinReply) GetRevoked() bool {
 		return x.Revoked
 	}
 	return false
+}
+
+func (x *JoinReply) GetNextPeerAddress() string {
+	if x != nil {
+		return x.NextPeerAddress
+	}
+	return ""
 }
 
 // Revocations is a set of revocations. It is also the format of the trust/revocations file.
@@ -306,7 +316,7 @@ const file_proto_trust_trust_proto_rawDesc = "" +
 	"\btoken_id\x18\x01 \x01(\tR\atokenId\x12\x14\n" +
 	"\x05proof\x18\x02 \x01(\tR\x05proof\x12\x1d\n" +
 	"\n" +
-	"public_key\x18\x03 \x01(\fR\tpublicKey\"\x8c\x02\n" +
+	"public_key\x18\x03 \x01(\fR\tpublicKey\"\xb8\x02\n" +
 	"\tJoinReply\x12\x18\n" +
 	"\aservers\x18\x01 \x03(\tR\aservers\x12\x18\n" +
 	"\arefusal\x18\x02 \x01(\tR\arefusal\x12 \n" +
@@ -316,7 +326,8 @@ const file_proto_trust_trust_proto_rawDesc = "" +
 	"gossip_key\x18\x05 \x01(\fR\tgossipKey\x12=\n" +
 	"\vrevocations\x18\x06 \x01(\v2\x1b.pullonce.trust.RevocationsR\vrevocations\x12!\n" +
 	"\fpeer_address\x18\a \x01(\tR\vpeerAddress\x12\x18\n" +
-	"\arevoked\x18\b \x01(\bR\arevoked\"C\n" +
+	"\arevoked\x18\b \x01(\bR\arevoked\x12*\n" +
+	"\x11next_peer_address\x18\t \x01(\tR\x0fnextPeerAddress\"C\n" +
 	"\vRevocations\x124\n" +
 	"\aentries\x18\x01 \x03(\v2\x1a.pullonce.trust.RevocationR\aentries\"T\n" +
 	"\n" +

@@ -22,6 +22,9 @@ type Route struct {
 	to   netip.Addr // a seed or member; invalid when From is a guess
 }
 
+// IsGuess reports whether r.From was chosen without knowing the address of any other host in the farm.
+func (r Route) IsGuess() bool { return !r.to.IsValid() }
+
 // FindRoute returns the route to the seeds of cfg. It falls back to the route to a known member, then to the default
 // route, and then to any address of this host. It sends no packets except DNS queries.
 func FindRoute(ctx context.Context, cfg Config) Route {
@@ -56,42 +59,48 @@ func (r Route) AwaitChange(ctx context.Context, cfg Config) (netip.Addr, bool) {
 // false if there is no route. Seeds come first because their addresses are stable. If two hosts each chose a route
 // based on the other's address, they could keep switching networks indefinitely.
 func findRoute(ctx context.Context, cfg Config) (Route, bool) {
-	route := func(to netip.Addr) (Route, bool) {
-		if !cfg.canAdvertise(to) {
-			return Route{}, false
-		}
-
-		from, ok := sourceAddress(cfg.Network, to)
-		// Ignore a destination that is assigned to this host but not to an external interface, such as a kube-proxy
-		// service address or a load balancer address on loopback. Every host may have that same address, so the node
-		// must not advertise it.
-		if from == to && !cfg.Network.IsExternal(to) {
-			return Route{}, false
-		}
-		return Route{From: from, to: to}, ok
-	}
-
 	for _, seed := range seedAddresses(ctx, cfg) {
-		if r, ok := route(seed); ok {
+		if r, ok := routeTo(cfg, seed); ok {
 			return r, true
 		}
 	}
 
 	for _, address := range ReadAddresses(cfg.AddressFile) {
-		r, ok := route(netip.MustParseAddrPort(address).Addr())
-		if ok && r.From != r.to { // skip bridge addresses that this host also has
+		if r, ok := RouteToMember(cfg, netip.MustParseAddrPort(address).Addr()); ok {
 			return r, true
 		}
 	}
 
 	// These addresses are reserved for documentation, so they match only a default route.
 	for _, outside := range []string{"192.0.2.1", "2001:db8::1"} {
-		if r, ok := route(netip.MustParseAddr(outside)); ok {
+		if r, ok := routeTo(cfg, netip.MustParseAddr(outside)); ok {
 			return Route{From: r.From}, true
 		}
 	}
 
 	return Route{}, false
+}
+
+// RouteToMember returns the route to another member's IP address, or false if there is none that the node can
+// advertise.
+func RouteToMember(cfg Config, to netip.Addr) (Route, bool) {
+	r, ok := routeTo(cfg, to)
+	return r, ok && r.From != to // skip bridge addresses that this host also has
+}
+
+func routeTo(cfg Config, to netip.Addr) (Route, bool) {
+	if !cfg.canAdvertise(to) {
+		return Route{}, false
+	}
+
+	from, ok := sourceAddress(cfg.Network, to)
+	// Ignore a destination that is assigned to this host but not to an external interface, such as a kube-proxy service
+	// address or a load balancer address on loopback. Every host may have that same address, so the node must not
+	// advertise it.
+	if from == to && !cfg.Network.IsExternal(to) {
+		return Route{}, false
+	}
+	return Route{From: from, to: to}, ok
 }
 
 // seedAddresses returns the seeds' IP addresses. It sorts each seed's addresses, because DNS servers rotate their

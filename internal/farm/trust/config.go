@@ -2,6 +2,7 @@ package trust
 
 import (
 	"crypto/ecdsa"
+	"net/netip"
 
 	"google.golang.org/grpc"
 
@@ -35,6 +36,9 @@ type Deps struct {
 	JoinAddresses func() []string
 	// PeerAddress returns the advertised address of this node's peer listener.
 	PeerAddress func() string
+	// NextPeerAddress returns the address that will replace PeerAddress if the host at the given IP address becomes
+	// this node's first member. It returns "" if PeerAddress would stay the same.
+	NextPeerAddress func(member netip.Addr) string
 	// Conn returns the connection to the peer listener at an address.
 	Conn func(address string) (grpc.ClientConnInterface, error)
 	// Changed is called when the result of GossipKey, TokenID or RevocationsHash changes.

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"log/slog"
 	"net"
+	"net/netip"
 	"os"
 	"path/filepath"
 	"slices"
@@ -62,10 +63,11 @@ func (h *host) deps() trust.Deps {
 		Others: func(keep func(*member.Member) bool) []member.Member {
 			return slices.DeleteFunc(slices.Clone(h.others), func(m member.Member) bool { return !keep(&m) })
 		},
-		PeerAddress:   func() string { return peerAddress },
-		JoinAddresses: func() []string { return h.join },
-		Conn:          func(string) (grpc.ClientConnInterface, error) { return nil, errors.New("no peer port") },
-		Changed:       func() {},
+		PeerAddress:     func() string { return peerAddress },
+		NextPeerAddress: func(netip.Addr) string { return "" },
+		JoinAddresses:   func() []string { return h.join },
+		Conn:            func(string) (grpc.ClientConnInterface, error) { return nil, errors.New("no peer port") },
+		Changed:         func() {},
 	}
 }
 

@@ -9,6 +9,7 @@ import (
 	"log/slog"
 	"math/rand/v2"
 	"net"
+	"net/netip"
 	"path/filepath"
 	"sync"
 	"time"
@@ -100,6 +101,8 @@ func (t *Trust) serveJoinConn(ctx context.Context, raw net.Conn, slot *handshake
 		reply = &trustpb.JoinReply{Refusal: err.Error()}
 		rejected, ok := errors.AsType[*handshake.RejectedError](err)
 		reply.Revoked = ok && rejected.Reason == handshake.Revoked
+	} else if caller, err := netip.ParseAddrPort(raw.RemoteAddr().String()); err == nil {
+		reply.NextPeerAddress = t.deps.NextPeerAddress(caller.Addr().Unmap())
 	}
 
 	reply.PeerAddress = t.deps.PeerAddress()

@@ -98,10 +98,10 @@ func CheckSeeds(ctx context.Context, network hostnet.Network, tok token.Token, s
 }
 
 func (t *Trust) checkSeed(ctx context.Context, address string) (_ SeedCheck, isServer bool) {
-	ctx, cancel := context.WithTimeout(ctx, connectTimeout+replyWait)
+	requesting, cancel := context.WithTimeout(ctx, connectTimeout+replyWait)
 	defer cancel()
 
-	reply, isServer, err := t.requestFrom(ctx, address, func() {})
+	reply, isServer, err := t.requestFrom(requesting, address, func() {})
 	switch {
 	case errors.Is(err, errRejected), errors.Is(err, errOtherFarm):
 		return SeedCheck{Rejection: fmt.Errorf("%s: %w", address, err)}, isServer
@@ -113,8 +113,12 @@ func (t *Trust) checkSeed(ctx context.Context, address string) (_ SeedCheck, isS
 	}
 
 	conn, err := t.dial(ctx, reply.PeerAddress)
+	if err != nil && reply.NextPeerAddress != "" {
+		conn, err = t.dial(ctx, reply.NextPeerAddress)
+	}
 	if err != nil {
-		closed := fmt.Errorf("cannot connect to the peer port of %s: %w", address, err)
+		closed := fmt.Errorf("cannot connect to the peer port of %s: %w; open that port in the seed's firewall, "+
+			"or set peer.advertise and gossip.advertise on the seed if it is behind NAT", address, err)
 		return SeedCheck{Accepted: true, PeerPortErr: closed}, isServer
 	}
 	_ = conn.Close()
