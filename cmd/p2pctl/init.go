@@ -8,7 +8,9 @@ import (
 	"io/fs"
 	"os"
 	"path/filepath"
+	"regexp"
 	"strconv"
+	"strings"
 	"syscall"
 	"time"
 
@@ -162,18 +164,35 @@ func readTrustedFile(path string) ([]byte, error) {
 // printTokens prints the server and agent tokens. If dir is set, the text output shows their file paths instead, to
 // keep the tokens out of logs.
 func (a *app) printTokens(server, agent token.Token, dir string) error {
-	shownServer, shownAgent := server.Text(), agent.Text()
-	if dir != "" {
-		shownServer = filepath.Join(dir, serverTokenFile)
-		shownAgent = filepath.Join(dir, agentTokenFile)
+	serverPath := filepath.Join(dir, serverTokenFile)
+	agentPath := filepath.Join(dir, agentTokenFile)
+	shownServer, shownAgent := serverPath, agentPath
+	prepare := "Copy one of these files to each host."
+	if dir == "" {
+		shownServer, shownAgent = server.Text(), agent.Text()
+		prepare = "On each host, save one of these tokens as " + serverPath + " or " + agentPath + "."
 	}
 
 	text := fmt.Sprintf(`server token: %s
 agent token:  %s
 
-On each host, run sudo p2pctl join SEED --token-file FILE, where SEED is a server's address.
-With the server token, add --server.
+%s
+Choose three servers, and use their addresses as HOST1, HOST2 and HOST3. On each server, run:
+  sudo p2pctl join HOST1 HOST2 HOST3 --server --token-file %s
+On all other hosts, run:
+  sudo p2pctl join HOST1 HOST2 HOST3 --token-file %s
+
 Anyone with the server token controls the farm. Keep a copy in a safe place.
-`, shownServer, shownAgent)
+`, shownServer, shownAgent, prepare, shellWord(serverPath), shellWord(agentPath))
 	return a.print(farmTokens{header, server.Text(), agent.Text()}, text)
+}
+
+var plainPath = regexp.MustCompile(`^[\w./-]+$`)
+
+// shellWord quotes path for a shell, if necessary.
+func shellWord(path string) string {
+	if plainPath.MatchString(path) {
+		return path
+	}
+	return "'" + strings.ReplaceAll(path, "'", `'\''`) + "'"
 }

@@ -18,6 +18,7 @@ import (
 
 	"github.com/pullonce/pullonce/internal/admin/adminapi"
 	"github.com/pullonce/pullonce/internal/admin/adminclient"
+	"github.com/pullonce/pullonce/internal/admin/health"
 	"github.com/pullonce/pullonce/internal/engine/engineconfig"
 	"github.com/pullonce/pullonce/internal/farm/gossip"
 	"github.com/pullonce/pullonce/internal/farm/member"
@@ -29,6 +30,8 @@ import (
 // joinTimeout is the timeout for each check that join runs after starting the node: membership, connectivity and
 // catalog voters.
 const joinTimeout = 15 * time.Second
+
+const firewallGuide = health.DocsURL + "/docker.md#open-the-ports"
 
 type joinOptions struct {
 	setupOptions
@@ -140,8 +143,15 @@ func (a *app) join(ctx context.Context, seeds []string, o joinOptions) error {
 		return fmt.Errorf("the node is running, but %w", err)
 	}
 
-	isFirstServer := tok.IsServer() && check.HasSelf && !check.Accepted && check.Rejection == nil
-	return a.reportJoin(ctx, isFirstServer, o.expect)
+	if mayBeFirstServer(tok, check) {
+		return a.reportJoin(ctx, firstServerSummary(check, o.expect))
+	}
+	return a.reportJoin(ctx, "")
+}
+
+// mayBeFirstServer reports whether this host is a server, is one of its own seeds, and got no reply from the others.
+func mayBeFirstServer(tok token.Token, check trust.SeedCheck) bool {
+	return tok.IsServer() && check.HasSelf && !check.Accepted && check.Rejection == nil
 }
 
 // runsWith reports whether the running node already uses tok, seeds and the current configuration file. After an
@@ -156,8 +166,9 @@ func (a *app) runsWith(ctx context.Context, tok token.Token, seeds []string) boo
 }
 
 // reportJoin prints the farm's status summary. It returns an exitDegraded error if this host cannot participate in the
-// farm. Problems elsewhere in the farm do not affect the exit code.
-func (a *app) reportJoin(ctx context.Context, isFirstServer bool, expect int) error {
+// farm. Problems elsewhere in the farm do not affect the exit code. If ifAlone is not empty, having no other members is
+// not an error, and ifAlone then replaces the summary.
+func (a *app) reportJoin(ctx context.Context, ifAlone string) error {
 	problem := a.checkJoined(ctx)
 	if problem == nil {
 		problem = retryFor(ctx, joinTimeout, func(context.Context) error { return a.checkPorts(ctx) })
@@ -171,29 +182,35 @@ func (a *app) reportJoin(ctx context.Context, isFirstServer bool, expect int) er
 		return err
 	}
 
-	summary := s.Summary
-	if isFirstServer && errors.Is(problem, errNoPeers) {
-		summary = firstServerSummary(expect)
+	summary := printable(s.Summary)
+	if ifAlone != "" && errors.Is(problem, errNoPeers) {
+		summary = ifAlone
 		problem = nil
 	}
 
-	err = a.print(s, printable(plural(s.Totals.Members, "member")+". "+summary)+"\n")
+	err = a.print(s, plural(s.Totals.Members, "member")+". "+summary+"\n")
 	if err != nil || problem == nil {
 		return err
 	}
 	return &exitError{exitDegraded, fmt.Errorf("this host is set up, but %w", problem)}
 }
 
-func firstServerSummary(expect int) string {
-	const waits = "This is the first server of its farm. It serves pulls while it waits for the other servers."
-	switch expect {
-	case 0:
-		return waits + " If the farm will have only one or two servers, run join again with --expect 1 or " +
-			"--expect 2."
-	case 1:
+// firstServerSummary describes a server that has no members. If it lists other seeds, it cannot tell whether they have
+// not joined yet or are behind a firewall.
+func firstServerSummary(check trust.SeedCheck, expect int) string {
+	if expect == 1 {
 		return "This is the only server of its farm. Agents can join now."
 	}
-	return waits
+
+	summary := "This is the first server of its farm. It serves pulls while it waits for the other servers."
+	if check.Other != "" {
+		summary = "No other server responds. This is expected on the first server, which serves pulls while it " +
+			"waits. If you have already run join on another server, " + member.FirewallAdvice + ": see " + firewallGuide
+	}
+	if expect == 0 {
+		summary += "\nIf the farm will have only one or two servers, run join again with --expect 1 or --expect 2."
+	}
+	return summary
 }
 
 // checkVoters returns an error unless the catalog is healthy on all running servers. Callers should retry, because
@@ -372,7 +389,7 @@ func (a *app) checkSeeds(
 		return check, fmt.Errorf("nothing has changed: %w", problem)
 	case problem != nil:
 		a.inform("warning: %v", problem)
-	case !check.Accepted && (!check.HasSelf || len(addresses) > 1):
+	case !check.Accepted && check.Other != "" && !mayBeFirstServer(tok, check): // reportJoin explains that case
 		a.inform("no other seed has responded yet, so the node will wait for one of these "+
 			"addresses to respond: %s", strings.Join(addresses, ", "))
 	}
@@ -406,9 +423,8 @@ func (a *app) printJoinPlan(plan engineconfig.Join, engines []engineconfig.Engin
 	return a.print(result, result.Diff+"* "+strings.Join(result.Effects, "\n* ")+"\nNothing has changed.\n")
 }
 
-var errNoPeers = errors.New(
-	"its node has not reached another member yet: check that the seed addresses are correct and that port " +
-		strconv.Itoa(gossip.DefaultPort) + " is open on the seeds. The node will keep trying")
+var errNoPeers = errors.New("its node has not reached another member yet, and will keep trying. " +
+	"Check the seed addresses, and " + member.FirewallAdvice + ": see " + firewallGuide)
 
 // checkJoined returns errNoPeers if the node is still joining or has not discovered another member.
 func (a *app) checkJoined(ctx context.Context) error {

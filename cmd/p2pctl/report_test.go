@@ -26,7 +26,7 @@ func TestJoinWaitsForCatalogVoters(t *testing.T) {
 		testfarm.NoError(t, retryFor(t.Context(), joinTimeout, a.checkJoined))
 
 		const want = "3 members. All is well.\n"
-		if err := a.reportJoin(t.Context(), false, 0); err != nil || out.String() != want {
+		if err := a.reportJoin(t.Context(), ""); err != nil || out.String() != want {
 			t.Errorf("reportJoin() = %v and printed %q; want %q", err, &out, want)
 		}
 	})

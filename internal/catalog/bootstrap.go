@@ -11,6 +11,7 @@ import (
 	"strings"
 
 	"github.com/pullonce/pullonce/internal/catalog/state"
+	"github.com/pullonce/pullonce/internal/farm/member"
 	catalogpb "github.com/pullonce/pullonce/proto/catalog"
 )
 
@@ -144,9 +145,9 @@ func (c *Catalog) mayBootstrap() error {
 
 	others := c.members.liveServers()
 	if len(others)+1 < c.cfg.Expect {
-		return fmt.Errorf("%d of %d servers are online: start the others, or "+
+		return fmt.Errorf("%d of %d servers are online: start the others, %s, or "+
 			"lower catalog.expect with `p2pctl join --expect` or the P2PD_CATALOG_EXPECT environment variable",
-			len(others)+1, c.cfg.Expect)
+			len(others)+1, c.cfg.Expect, member.FirewallAdvice)
 	}
 
 	bootstrapsAlone := c.cfg.Expect <= 1

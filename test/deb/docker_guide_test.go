@@ -88,6 +88,9 @@ func TestDockerGuideCommandsSucceed(t *testing.T) {
 	page.Next("PULLONCE_DOWNLOAD_URL=https://")
 	page.Next("PULLONCE_DOWNLOAD_URL=file://")
 	page.Next("make package")
+	for _, text := range []string{"ufw allow", "firewall-cmd", "ssh HOST"} {
+		page.Take(text) // TestFirewalledHostsFormOneFarm covers these commands
+	}
 
 	hosts := newHosts(t, "server", "agent")
 	server, agent := hosts[0], hosts[1]

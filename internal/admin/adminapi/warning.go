@@ -24,7 +24,7 @@ const (
 	WarnOutdated         = "outdated"          // containers run an earlier version of a pinned tag
 	WarnUnreachable      = "unreachable"       // a member did not respond
 	WarnQuorum           = "quorum"            // too few voters are running
-	WarnVersion          = "version"           // a member uses an incompatible peer protocol
+	WarnVersion          = "version"           // members run different releases, or incompatible peer protocols
 	WarnServers          = "servers"           // no server responds
 	WarnAlarm            = "alarm"             // a member reports a problem
 	WarnRing             = "ring"              // members use different rings, or receive no UDP gossip

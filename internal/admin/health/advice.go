@@ -17,7 +17,10 @@ import (
 // section of docs/runbook.md.
 type warningKind struct{ name, advice string }
 
-const unreachableAdvice = "check the host's network and the output of `systemctl status p2pd` on that host"
+const unreachableAdvice = "check the output of `systemctl status p2pd` on that host, and " + member.FirewallAdvice
+
+const mismatchAdvice = "list the same registries on all hosts: " +
+	"to add a registry that you trust, run `p2pctl setup ENGINE --registry HOST` on each host that lacks it"
 
 const privateAdvice = "for Docker, run `p2pctl setup docker --proxy` and log in; " +
 	"for other engines, add the repositories to upstreams.NAME.shared"
@@ -25,13 +28,17 @@ const privateAdvice = "for Docker, run `p2pctl setup docker --proxy` and log in;
 // warningKinds lists all kinds of warnings in order of decreasing urgency. Root causes are listed before their
 // symptoms.
 var warningKinds = [...]warningKind{
-	{adminapi.WarnJoin, "check this host's token, and make sure that a host listed in the 'join' setting is running"},
+	{
+		adminapi.WarnJoin,
+		"check this host's token, make sure that a host listed in the 'join' setting is running, and " +
+			member.FirewallAdvice,
+	},
 	{
 		adminapi.WarnCatalogLost,
 		"run `p2pctl catalog restore [FILE]` on a server, or start empty with `p2pctl catalog restore --empty`",
 	},
 	{adminapi.WarnCatalogReplica, "do not delete that server's data, and do not stop any other server"},
-	{adminapi.WarnVersion, "upgrade the older hosts, one release at a time"},
+	{adminapi.WarnVersion, "upgrade the older hosts, one minor release at a time"},
 	{adminapi.WarnQuorum, "start p2pd on these servers, or check the network between them and this host"},
 	{adminapi.WarnNetwork, "check this host's own network first, then the other hosts"},
 	{adminapi.WarnServers, "start a server"},
@@ -48,7 +55,7 @@ var warningKinds = [...]warningKind{
 	{adminapi.WarnClock, "run `timedatectl` on that host"},
 	{adminapi.WarnCache, "raise cache.max_size on that host"},
 	{adminapi.WarnQuota, "configure credentials for the upstream, or wait for the quota to reset"},
-	{adminapi.WarnUpstreamMismatch, "list the same registries in the configuration of all hosts"},
+	{adminapi.WarnUpstreamMismatch, mismatchAdvice},
 	{
 		adminapi.WarnUnmirrored,
 		"mirror only registries that you trust, because an upstream registry can read private layers; " +
@@ -85,7 +92,9 @@ func (s *assessment) explain() {
 	for i := range s.Warnings {
 		w := &s.Warnings[i]
 		w.Advice = cmp.Or(w.Advice, defaultAdvice(w.Kind))
-		w.Since = s.startOf(*w)
+		if w.Since.IsZero() {
+			w.Since = s.startOf(*w)
+		}
 		w.Name = names.Replace(w.Member)
 		w.Text = names.Replace(w.Text)
 	}

@@ -72,7 +72,9 @@ func (s *assessment) assess() {
 		s.checkMember(m)
 	}
 
+	s.checkAgents()
 	s.checkProtocols()
+	s.checkReleases()
 	s.checkCatalog()
 	s.checkHosted()
 	s.checkUpstreams()
@@ -160,6 +162,34 @@ func (s *assessment) checkMember(m adminapi.MemberStatus) {
 
 func (s *assessment) isExpectedLoss(m adminapi.MemberStatus) bool {
 	return m.State == member.Gone && s.missing.ChurnExpected
+}
+
+// checkAgents adds a notice if all agents are gone from a farm in which checkMember ignores missing hosts. The agents
+// may have been scaled down, but they may also be unable to reach the servers.
+func (s *assessment) checkAgents() {
+	var gone []string
+	var since time.Time
+	for _, m := range s.Members {
+		if m.Server {
+			continue
+		}
+		if !s.isExpectedLoss(m) {
+			return
+		}
+
+		gone = append(gone, m.ID)
+		if m.GoneSince.After(since) {
+			since = m.GoneSince
+		}
+	}
+	if len(gone) == 0 {
+		return
+	}
+
+	s.notify(adminapi.WarnUnreachable, "", "all agents are gone ("+summarizeHosts(gone)+")")
+	w := &s.Warnings[len(s.Warnings)-1]
+	w.Since = since
+	w.Advice = "if they were not removed on purpose, start p2pd on those hosts, and " + member.FirewallAdvice
 }
 
 func fullDiskText(d adminapi.Store) string {
@@ -285,4 +315,23 @@ func (s *assessment) checkProtocols() {
 			s.warn(adminapi.WarnVersion, m.ID, "version "+m.Version+" is too new to communicate with this host")
 		}
 	}
+}
+
+// checkReleases adds a notice if the live members run different releases, as they do during an upgrade.
+func (s *assessment) checkReleases() {
+	hosts := map[string][]string{} // member IDs by release
+	for _, m := range s.Members {
+		if m.Alive() && m.Version != "" {
+			hosts[m.Version] = append(hosts[m.Version], m.ID)
+		}
+	}
+	if len(hosts) < 2 {
+		return
+	}
+
+	var releases []string
+	for _, release := range slices.Sorted(maps.Keys(hosts)) {
+		releases = append(releases, release+" on "+summarizeHosts(hosts[release]))
+	}
+	s.notify(adminapi.WarnVersion, "", "members run different releases: "+strings.Join(releases, ", "))
 }

@@ -103,3 +103,65 @@ func TestAssessFarmPrefersLocalHashRingOnTie(t *testing.T) {
 		}
 	})
 }
+
+// assessMembers runs AssessFarm on members, of which the first is the local node. Members that are alive respond.
+func assessMembers(missing adminapi.MissingHosts, members ...adminapi.MemberStatus) *adminapi.FarmStatus {
+	s := &adminapi.FarmStatus{CollectedAt: time.Now(), Self: members[0].ID, Members: members}
+	for i, m := range members {
+		if m.Alive() {
+			members[i].Answered = true
+			members[i].Node = &adminapi.NodeStatus{ID: m.ID}
+		}
+	}
+
+	health.AssessFarm(s, *members[0].Node, missing, false)
+	return s
+}
+
+func TestAssessFarmNotesDifferentReleases(t *testing.T) {
+	with := func(id, version string, state member.State) adminapi.MemberStatus {
+		return adminapi.MemberStatus{Member: member.Member{ID: id, Server: true, Version: version, State: state}}
+	}
+	churn := adminapi.MissingHosts{ChurnExpected: true}
+
+	s := assessMembers(churn, with("a", "v1.1.0", member.Active), with("b", "v1.0.0", member.Gone))
+	if len(s.Warnings) > 0 {
+		t.Errorf("warnings = %v; want none, because the member with the older release is gone", s.Warnings)
+	}
+
+	s = assessMembers(churn,
+		with("a", "v1.1.0", member.Active), with("b", "v1.0.0", member.Active), with("c", "v1.1.0", member.Active))
+	want := []adminapi.Warning{{
+		Kind: adminapi.WarnVersion,
+		Text: "members run different releases: v1.0.0 on b, v1.1.0 on 2 hosts such as a",
+	}}
+	if !sameWarnings(s.Warnings, want) || s.Degraded {
+		t.Errorf("degraded = %v, warnings = %v; want only the notice %v", s.Degraded, s.Warnings, want)
+	}
+}
+
+// Where hosts come and go, gone agents cause no warning. If no agent is left, they may have been locked out.
+func TestAssessFarmNotesThatAllAgentsAreGone(t *testing.T) {
+	first := time.Now().Add(-time.Hour)
+	last := first.Add(time.Minute)
+	server := adminapi.MemberStatus{Member: member.Member{ID: "a", Server: true, State: member.Active}}
+	agent := func(id string, state member.State, goneSince time.Time) adminapi.MemberStatus {
+		return adminapi.MemberStatus{Member: member.Member{ID: id, State: state, GoneSince: goneSince}}
+	}
+	churn := adminapi.MissingHosts{ChurnExpected: true}
+
+	for _, agents := range [][]adminapi.MemberStatus{
+		nil,
+		{agent("b", member.Gone, first), agent("c", member.Active, time.Time{})},
+	} {
+		if s := assessMembers(churn, append([]adminapi.MemberStatus{server}, agents...)...); len(s.Warnings) > 0 {
+			t.Errorf("warnings with %d agents = %v; want none", len(agents), s.Warnings)
+		}
+	}
+
+	s := assessMembers(churn, server, agent("b", member.Gone, first), agent("c", member.Gone, last))
+	want := []adminapi.Warning{{Kind: adminapi.WarnUnreachable, Text: "all agents are gone (2 hosts such as b)"}}
+	if !sameWarnings(s.Warnings, want) || s.Degraded || !s.Warnings[0].Since.Equal(last) {
+		t.Errorf("degraded = %v, warnings = %+v; want only the notice %v, since %v", s.Degraded, s.Warnings, want, last)
+	}
+}

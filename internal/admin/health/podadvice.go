@@ -51,7 +51,9 @@ var podWording = strings.NewReplacer(
 	"lower servers.replicas in the chart's values",
 	"lower catalog.expect", "lower servers.replicas in the chart's values",
 	", or lower cache.min_free and restart p2pd", "", // a lower min_free would make the kubelet evict pods
-	"the configuration of all hosts", "the `config` section of the chart's values",
+	mismatchAdvice, "list the same registries in the `config` section of the chart's values",
+	builtinAdvice, "set builtin_upstreams in the `config` section of the chart's values",
+	"5946 TCP and UDP, 5947 TCP", "5946 and 5956 TCP and UDP, 5947 and 5957 TCP",
 )
 
 // Advise adapts text to the environment of node n. In a pod, it replaces systemd advice with kubectl advice.

@@ -155,6 +155,8 @@ func summarizeHosts(hosts []string) string {
 // maxDifferences limits the number of warnings about upstreams that are configured on only some members.
 const maxDifferences = 5
 
+const builtinAdvice = "use the same builtin_upstreams setting and the same release on all hosts"
+
 // checkUpstreamNames warns about each upstream that only some members mirror. It compares only names, because hosts may
 // need different credentials, proxies and URLs. Differences in the built-in upstreams are only a notice, because they
 // can occur during an upgrade.
@@ -176,6 +178,7 @@ func (s *assessment) checkUpstreamNames() {
 	}
 	if texts := missingUpstreams(builtin, mirrored); len(texts) > 0 {
 		s.notify(adminapi.WarnUpstreamMismatch, "", "builtin_upstreams differs between members: "+texts[0])
+		s.Warnings[len(s.Warnings)-1].Advice = builtinAdvice
 	}
 }
 

@@ -10,6 +10,10 @@ import (
 	"time"
 )
 
+// FirewallAdvice is the advice for any problem that members with closed ports would cause. A node cannot tell a
+// firewall from a host that is switched off, so messages mention both causes.
+const FirewallAdvice = "check the firewalls (default ports: 5946 TCP and UDP, 5947 TCP)"
+
 // State is the stage of a member's life cycle.
 type State string
 
