@@ -3,6 +3,10 @@ package main
 import (
 	"context"
 	"fmt"
+	"io/fs"
+	"net"
+	"os"
+	"regexp"
 
 	"github.com/pullonce/pullonce/internal/engine/engineconfig"
 )
@@ -27,19 +31,44 @@ func (a *app) containersSetup(ctx context.Context, e engineconfig.Engine, undo, 
 	}
 	plan.done += " Containers can pull through the node: see " + docsDir + "/ci.md."
 
+	port := engineconfig.ContainerPort
 	checkPort := func(ctx context.Context) error {
 		n, err := a.client.Node(ctx, a.queryTimeout())
-		if err == nil && n.Addresses.Containers == "" {
+		if err != nil {
+			return err
+		}
+		if n.Addresses.Containers == "" {
 			return fmt.Errorf("the node has not applied the registry.container_port setting in %s", path)
 		}
+		_, port, err = net.SplitHostPort(n.Addresses.Containers)
 		return err
 	}
-	if checkPort(ctx) == nil {
+
+	isOpen := checkPort(ctx) == nil
+	plan.done += ufwAdvice(os.DirFS("/"), port)
+	if isOpen {
 		return plan, nil
 	}
 
 	change, err := engineconfig.PlanContainers(path)
 	return withNodeChange(plan, change, checkPort), err
+}
+
+var ufwEnabled = regexp.MustCompile(`(?m)^ENABLED=["']?yes`)
+
+// ufwAdvice returns the commands that let containers connect to port, or "" if ufw is not enabled. By default, ufw
+// drops these connections, so an engine in a container would wait for timeouts before it falls back to the registry.
+// The rules match interfaces, because no address range covers all Docker networks without admitting other hosts.
+func ufwAdvice(root fs.FS, port string) string {
+	settings, _ := fs.ReadFile(root, "etc/ufw/ufw.conf") // missing unless ufw is installed
+	if !ufwEnabled.Match(settings) {
+		return ""
+	}
+
+	return fmt.Sprintf(`
+ufw is enabled, and blocks containers unless you allow them to connect:
+  sudo ufw allow in on docker0 to any port %s proto tcp
+  sudo ufw allow in on br-+ to any port %[1]s proto tcp`, port)
 }
 
 // withNodeChange adds a p2pd configuration change to an existing plan. The new plan runs the original steps, applies

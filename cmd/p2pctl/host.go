@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"io/fs"
 	"os"
+	"path/filepath"
 	"slices"
 	"strings"
 	"sync"
@@ -364,11 +365,17 @@ func (p setupPlan) allRoutes() (routes []engineconfig.Route) {
 	return routes
 }
 
-// routesText formats one line per route, grouping registries that bypass the farm for the same reason.
+// routesText formats one line per route. Built-in registries that have the same result share a line.
 func routesText(routes []engineconfig.Route) string {
+	routes = engineconfig.MergeRoutes(routes)
+	width := 0
+	for _, r := range routes {
+		width = max(width, len(r.Registry))
+	}
+
 	var text strings.Builder
-	for _, r := range engineconfig.GroupBypassed(routes) {
-		_, _ = fmt.Fprintf(&text, "%-24s %s\n", r.Registry, printable(r.Summary()))
+	for _, r := range routes {
+		_, _ = fmt.Fprintf(&text, "%-*s  %s\n", width, r.Registry, printable(r.Summary()))
 	}
 	return text.String()
 }
@@ -401,16 +408,38 @@ func (a *app) describe(plan setupPlan, withDiffs bool) {
 		return
 	}
 
-	for _, c := range plan.changes {
-		if withDiffs {
-			_, _ = fmt.Fprint(a.stdout, c.Diff())
-		} else {
-			_, _ = fmt.Fprintln(a.stdout, "changing", c.Path)
+	if withDiffs {
+		_, _ = fmt.Fprint(a.stdout, plan.result("").Diff)
+	} else {
+		for _, files := range changedFiles(plan.changes) {
+			_, _ = fmt.Fprintln(a.stdout, "changing", files)
 		}
 	}
 	for _, effect := range plan.result("").Effects {
 		_, _ = fmt.Fprintln(a.stdout, "*", effect)
 	}
+}
+
+// changedFiles returns the paths of the changed files. An engine has one hosts.toml file for each registry, so several
+// of these files in the same directory tree are summarized in one entry.
+func changedFiles(changes []engineconfig.Change) (entries []string) {
+	hostsFiles := map[string]int{} // by the directory that contains the registries' directories
+	for _, c := range changes {
+		if filepath.Base(c.Path) == "hosts.toml" {
+			hostsFiles[filepath.Dir(filepath.Dir(c.Path))]++
+		}
+	}
+
+	for _, c := range changes {
+		entry := c.Path
+		if dir := filepath.Dir(filepath.Dir(c.Path)); filepath.Base(c.Path) == "hosts.toml" && hostsFiles[dir] > 1 {
+			entry = fmt.Sprintf("%d hosts.toml files in %s", hostsFiles[dir], dir)
+		}
+		if !slices.Contains(entries, entry) {
+			entries = append(entries, entry)
+		}
+	}
+	return entries
 }
 
 // applyPlan asks the plan's question, applies the plan and prints the result.

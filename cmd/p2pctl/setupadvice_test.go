@@ -11,6 +11,7 @@ import (
 	"testing"
 
 	"github.com/pullonce/pullonce/internal/engine/engineconfig"
+	"github.com/pullonce/pullonce/internal/oci"
 )
 
 // writeTempFile writes a file in a new temporary directory, and returns its path.
@@ -93,5 +94,28 @@ func TestSetupAdvisesPodmanServiceRestart(t *testing.T) {
 		if got := strings.Join(plan.effects, " "); err != nil || !strings.Contains(got, "try-restart podman.service") {
 			t.Errorf("effects with undo = %t: %q, %v; want advice to restart podman.service", undo, got, err)
 		}
+	}
+}
+
+func TestSetupSummarizesFilesAndRegistries(t *testing.T) {
+	plan := setupPlan{changes: []engineconfig.Change{{Path: "/etc/docker/daemon.json"}}}
+	var routes []engineconfig.Route
+	for _, name := range append([]string{"own.example"}, oci.BuiltinUpstreams()...) {
+		plan.changes = append(plan.changes, engineconfig.Change{Path: "/etc/docker/certs.d/" + name + "/hosts.toml"})
+		routes = append(routes, engineconfig.Route{Registry: name, Coverage: engineconfig.ThroughFarm})
+	}
+	routes[len(routes)-1].Coverage = engineconfig.BypassesFarm
+
+	var out strings.Builder
+	(&app{stdout: &out}).describe(plan, false)
+
+	const want = `changing /etc/docker/daemon.json
+changing 13 hosts.toml files in /etc/docker/certs.d
+own.example                    all pulls use the farm
+docker.io, ghcr.io and 9 more  all pulls use the farm
+mcr.microsoft.com              all pulls bypass the farm
+`
+	if got := out.String() + routesText(routes); got != want {
+		t.Errorf("setup printed\n%s\nwant\n%s", got, want)
 	}
 }

@@ -208,7 +208,7 @@ func TestProxyTrustsDockerHubCAForAlias(t *testing.T) {
 	}
 	f.join(strings.Replace(mockHubConfig, "{auth_realm", "{ca_file: /etc/p2pd/ca.crt, auth_realm", 1))
 	h.write("/root/.docker/config.json", `{"auths": {"https://index.docker.io/v1/": {"auth": "YWxpY2U6c2VjcmV0"}}}`)
-	h.mustPrint(proxyOn+" | grep registry-1.docker.io", "all pulls use the farm")
+	h.mustPrint(proxyOn+" -o json | grep -A 1 '\"registry\": \"registry-1.docker.io'", `"coverage": "all"`)
 
 	for range 8 {
 		u := f.addPrivate(t, "docker.io")

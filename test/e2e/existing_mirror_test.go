@@ -111,7 +111,7 @@ echo '[host."http://127.0.0.1:8080"]' >containerd/certs.d/_default/hosts.toml`)
 	keep := []string{`"docker.io": {url: "http://127.0.0.1:8080"}`, `"ghcr.io": {url: "http://127.0.0.1:8080"}`}
 	s.until("p2pctl setup containerd --dry-run --mirror 127.0.0.1:5000 --upstreams docker.io", keep...)
 	w.nodes(t, hosts, "builtin_upstreams: []\nupstreams: {"+strings.Join(keep, ", ")+"}")
-	s.run("p2pctl setup containerd --reload-timeout 3m", "^ghcr.io +all pulls use the farm$")
+	s.run("p2pctl setup containerd --reload-timeout 3m", "^(docker.io, )?ghcr.io.* all pulls use the farm$")
 
 	socket := filepath.Join(s.binds["/run"], "containerd/containerd.sock")
 	for name, image := range want {

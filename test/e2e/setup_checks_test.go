@@ -58,7 +58,9 @@ func TestSetupKeepsCustomCATrustedInDocker29(t *testing.T) {
 
 	s.run("p2pctl setup docker --dry-run", `^\+.*"referrers"`)
 	s.run("p2pctl setup docker --reload-timeout 3m",
-		"^harbor.test +only public images use the farm", "^docker.io +only public images use the farm")
+		"^harbor.test +only public images use the farm",
+		"^docker.io, ghcr.io and 11 more +only public images use the farm",
+		"^changing 14 hosts.toml files in /etc/docker/certs.d$")
 	s.run("p2pctl pulls", "^no pulls")
 	s.run("docker pull harbor.test/team/app:1")
 	s.awaitServed()
@@ -97,7 +99,7 @@ func TestSetupMirrorsOnlyDockerHubWithClassicStore(t *testing.T) {
 	s.startDocker(docker26)
 	s.run("p2pctl setup docker --reload-timeout 3m; echo /etc/docker/certs.d/*", "^/etc/docker/certs.d/docker.io$",
 		"^docker.io +only public images use the farm",
-		"and 11 more +all pulls bypass the farm")
+		"and 10 more +all pulls bypass the farm")
 }
 
 func TestSetupFailsIfContainerdIgnoresConfigPath(t *testing.T) {
@@ -114,7 +116,7 @@ func TestSetupFailsIfContainerdIgnoresConfigPath(t *testing.T) {
 		advice+".*the original files were restored", "^exit 1$")
 
 	s.run("PATH=$REAL; sed -i 's|:/etc/docker/certs.d||' /etc/containerd/config.toml")
-	s.run("p2pctl setup containerd --reload-timeout 3m", "^docker.io +all pulls use the farm$")
+	s.run("p2pctl setup containerd --reload-timeout 3m", "^docker.io, ghcr.io and 11 more +all pulls use the farm$")
 }
 
 // p2pctl status warns about a host whose hosts.toml was overwritten by another program. The node and the setup command

@@ -143,7 +143,7 @@ func TestSetupConfiguresAndRestoresDocker(t *testing.T) {
 
 	s.run(docLines(t, "docker.md", "sudo (p2pctl setup docker$|docker pull alpine)"),
 		"^docker.io +only public images use the farm: .*--proxy$",
-		`^\S+ and 11 more +all pulls bypass the farm: .*only for docker.io.*--proxy$`, "^2 files changed")
+		`^ghcr.io, quay.io and 10 more +all pulls bypass the farm: .*only for docker.io.*--proxy$`, "^2 files changed")
 	s.awaitServed()
 
 	s.run("p2pctl setup docker --reload false; stat -c '%a %u %g'"+file, "^0 files changed", "^640 12 34$")
@@ -180,7 +180,7 @@ printf '[[registry]]\nlocation = "docker.io"\n[[registry.mirror]]\nlocation = "o
 
 	s.run("p2pctl setup podman --dry-run", `(?s)127.0.0.1:5000/docker.io.*old.test`)
 	s.run("p2pctl setup podman; podman pull docker.io/library/alpine:3", "^1 file changed",
-		"^quay.io +only public images use the farm")
+		"^docker.io, ghcr.io and 1[01] more +only public images use the farm")
 	s.awaitServed()
 
 	s.run("podman tag docker.io/library/alpine:3 corp.example/app")
@@ -238,7 +238,7 @@ func (s *shell) setUpContainerd(needsPath bool) {
 	}
 
 	s.run("p2pctl setup containerd --reload-timeout 3m; p2pctl setup containerd --reload false",
-		"^ghcr.io +all pulls use the farm$", `^[1-9]\d* files changed`, "^0 files changed")
+		"^docker.io, ghcr.io and 11 more +all pulls use the farm$", `^[1-9]\d* files changed`, "^0 files changed")
 	s.run("test ! -e /etc/containerd/certs.d/_default")
 	s.pullByCRI("alpine:3")
 	s.awaitServed()

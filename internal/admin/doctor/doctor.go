@@ -53,12 +53,17 @@ const (
 const noEngine = "engine"
 
 // For adapts results to the environment of node n. For a node in a pod, it replaces systemd advice with kubectl advice.
-// It also drops the warning about a missing engine, because a pod cannot see the host's programs.
+// It also drops the warning about a missing engine, because a pod cannot see the host's programs. On a server that has
+// seeds, that warning becomes a notice, because the host may be dedicated to the farm.
 func For(n adminapi.NodeStatus, results []Result) (adapted []Result) {
 	for _, r := range results {
 		if n.InPod && r.Check == noEngine {
 			continue
 		}
+		if r.Check == noEngine && n.Trust.Server && len(n.Addresses.Seeds) > 0 {
+			r.Level = Notice
+		}
+
 		r.Text = health.Advise(n, r.Text)
 		r.Hint = health.Advise(n, r.Hint)
 		adapted = append(adapted, r)

@@ -106,12 +106,24 @@ const proxyCheck, farmCheck = "proxy", "farm"
 
 // checkUnreachable returns a result for each upstream that the farm cannot reach. For a built-in upstream, the result
 // is only a notice, unless the engine already pulls from that upstream through the node or has outdated settings for
-// it.
+// it. Built-in upstreams that need the same fix share a result.
 func checkUnreachable(
 	e engineconfig.Engine, m engineconfig.Mirror, unreachable []engineconfig.UnreachableUpstream,
 ) (results []Result) {
-	engine := e.Name
+	var required, optional []engineconfig.UnreachableUpstream
 	for _, u := range unreachable {
+		if u.Fix == "" || slices.Contains(m.Upstreams, u.Registry) {
+			required = append(required, u)
+		} else {
+			u.Cause = "" // not shown if there is a fix
+			optional = append(optional, u)
+		}
+	}
+	optional = engineconfig.MergeBuiltin(optional,
+		func(u *engineconfig.UnreachableUpstream) *string { return &u.Registry })
+
+	engine := e.Name
+	for _, u := range slices.Concat(required, optional) {
 		r := Result{farmCheck, Warning, u.Cause, "see p2pctl status, and run p2pctl doctor on a server"}
 		if u.Fix != "" {
 			r.Level = Failed
@@ -124,7 +136,7 @@ func checkUnreachable(
 
 		if u.NeedsSetup {
 			r.Text = "the farm cannot reach " + u.Registry + ", and " + engine +
-				"'s settings for that registry are out of date"
+				"'s registry settings are out of date"
 			r.Hint = "run sudo p2pctl setup " + engine + " again now; " + r.Hint
 		}
 		if !slices.Contains(m.Upstreams, u.Registry) && !u.IsMirrored && !u.NeedsSetup {
@@ -187,35 +199,39 @@ func checkSetup(engine string, m engineconfig.Mirror, routes []engineconfig.Rout
 //
 // A registry that bypasses the farm causes a warning if the engine has images from it, or if it is an explicitly
 // configured upstream other than Docker Hub. Otherwise it causes a notice. An alias causes a warning only if it appears
-// in the engine's image names, because clients normally pull aliased images directly from the node's address.
+// in the engine's image names, because clients normally pull aliased images directly from the node's address. Podman
+// and CRI-O get only a notice about private images, because no setting makes them send credentials to a mirror.
 func checkRegistries(
 	engine string, m engineconfig.Mirror, routes []engineconfig.Route, inUse []string,
 ) (results []Result) {
-	report := func(level Level, r engineconfig.Route) {
-		results = append(results, Result{engine, level, r.Registry + ": " + r.Summary(), ""})
+	report := func(level Level, routes []engineconfig.Route) {
+		for _, r := range routes {
+			results = append(results, Result{engine, level, r.Registry + ": " + r.Summary(), ""})
+		}
 	}
 
-	var notices []engineconfig.Route
+	var working, notices, warnings []engineconfig.Route
 	for _, r := range routes {
 		isListed := slices.Contains(m.Upstreams, r.Registry) && r.Registry != oci.DockerHub
 		isBypassed := r.Coverage == engineconfig.BypassesFarm && slices.Contains(inUse, r.Registry)
 		needsNoRoute := m.Aliases[r.Registry] != "" && !slices.Contains(inUse, r.Registry)
+		isBestPossible := r.Coverage == engineconfig.PublicOnly && (engine == "podman" || engine == "crio")
 		switch {
 		case r.Coverage == engineconfig.ThroughFarm:
-			report(OK, r)
+			working = append(working, r)
 		case needsNoRoute:
 			hint := pullAdvice(m, r.Registry)
 			results = append(results, Result{engine, Notice, r.Registry + ": " + r.Summary(), hint})
-		case isListed || isBypassed:
-			report(Warning, r)
+		case (isListed && !isBestPossible) || isBypassed:
+			warnings = append(warnings, r)
 		default:
 			notices = append(notices, r)
 		}
 	}
 
-	for _, r := range engineconfig.GroupBypassed(notices) {
-		report(Notice, r)
-	}
+	report(OK, engineconfig.MergeRoutes(working))
+	report(Warning, warnings)
+	report(Notice, engineconfig.MergeRoutes(notices))
 
 	for _, registry := range m.Unmirrored(inUse) {
 		results = append(results, Result{

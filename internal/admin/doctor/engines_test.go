@@ -5,10 +5,12 @@ import (
 	"net/http"
 	"net/http/httptest"
 	"os"
+	"slices"
 	"strings"
 	"testing"
 	"testing/fstest"
 
+	"github.com/pullonce/pullonce/internal/admin/adminapi"
 	"github.com/pullonce/pullonce/internal/engine/engineconfig"
 )
 
@@ -117,6 +119,65 @@ func TestDoctorInContainerCannotSeeEngine(t *testing.T) {
 		r := explainNoEngine(fstest.MapFS{file: {}})
 		if got := fmt.Sprintf("%s: %s", r.Level, r.Text); got != want {
 			t.Errorf("result with /%s = %q; want %q", file, got, want)
+		}
+	}
+}
+
+// Podman and CRI-O never send credentials to a mirror, so a warning about private images could not be resolved.
+func TestDoctorWarnsAboutPublicOnlyIfFixable(t *testing.T) {
+	m := engineconfig.Mirror{Upstreams: []string{"own.example"}}
+	routes := []engineconfig.Route{{Registry: "own.example", Coverage: engineconfig.PublicOnly}}
+	for engine, want := range map[string]Level{"docker": Warning, "podman": Notice, "crio": Notice} {
+		if got := checkRegistries(engine, m, routes, nil); len(got) != 1 || got[0].Level != want {
+			t.Errorf("results for %s = %+v; want one %s", engine, got, want)
+		}
+	}
+}
+
+func TestDoctorMergesBuiltinRegistries(t *testing.T) {
+	m := engineconfig.Mirror{
+		Upstreams: []string{"docker.io", "own.example"},
+		Builtin:   []string{"gcr.io", "ghcr.io", "quay.io"},
+	}
+	var routes []engineconfig.Route
+	var unreachable []engineconfig.UnreachableUpstream
+	for _, name := range slices.Concat(m.Upstreams, m.Builtin) {
+		routes = append(routes, engineconfig.Route{Registry: name, Coverage: engineconfig.ThroughFarm})
+		unreachable = append(unreachable,
+			engineconfig.UnreachableUpstream{Registry: name, Cause: "cannot resolve " + name, Fix: "set a proxy"})
+	}
+
+	var got []string
+	docker := engineconfig.Engine{Name: "docker"}
+	for _, r := range append(checkRegistries("docker", m, routes, nil), checkUnreachable(docker, m, unreachable)...) {
+		got = append(got, string(r.Level)+": "+r.Text)
+	}
+
+	want := []string{
+		"ok: docker.io, ghcr.io and 2 more: all pulls use the farm",
+		"ok: own.example: all pulls use the farm",
+		"failed: docker can reach docker.io, but the farm cannot",
+		"failed: docker can reach own.example, but the farm cannot",
+		"notice: docker can reach ghcr.io, quay.io and gcr.io, but the farm cannot",
+	}
+	if !slices.Equal(got, want) {
+		t.Errorf("results are\n%s\nwant\n%s", strings.Join(got, "\n"), strings.Join(want, "\n"))
+	}
+}
+
+// A dedicated server needs no engine, but an agent or a standalone node without one is of no use.
+func TestDoctorAcceptsServerWithoutEngine(t *testing.T) {
+	seeds := adminapi.Addresses{Seeds: []string{"10.0.0.11:5946"}}
+	for name, c := range map[string]struct {
+		node adminapi.NodeStatus
+		want Level
+	}{
+		"server":     {adminapi.NodeStatus{Trust: adminapi.NodeTrust{Server: true}, Addresses: seeds}, Notice},
+		"standalone": {adminapi.NodeStatus{Trust: adminapi.NodeTrust{Server: true}}, Warning},
+		"agent":      {adminapi.NodeStatus{Addresses: seeds}, Warning},
+	} {
+		if got := For(c.node, []Result{explainNoEngine(fstest.MapFS{})}); got[0].Level != c.want {
+			t.Errorf("result on a %s node = %+v; want a %s", name, got[0], c.want)
 		}
 	}
 }

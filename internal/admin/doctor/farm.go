@@ -31,6 +31,9 @@ func Farm(n adminapi.NodeStatus, p adminapi.Probes, c adminapi.CatalogStatus) []
 
 	present, notices := withoutExpectedLosses(p)
 	members := append(checkMembers(n, present), notices...)
+	if len(p.Members) == 0 {
+		members = []Result{checkAlone(n, c)}
+	}
 	if p.Unprobed > 0 {
 		text := fmt.Sprintf("tested the servers and a sample of the agents; skipped %d agents", p.Unprobed)
 		members = slices.Insert(members, 0, Result{"members", OK, text, ""})
@@ -68,13 +71,23 @@ func withoutExpectedLosses(p adminapi.Probes) (present []adminapi.MemberProbe, n
 	return present, []Result{{"members", Notice, text, hint}}
 }
 
+// checkAlone returns the result for a node that knows no other members. That is a problem only if the node has seeds
+// and its catalog is waiting for more servers.
+func checkAlone(n adminapi.NodeStatus, c adminapi.CatalogStatus) Result {
+	const text = "this node has not discovered any other members"
+	if len(n.Addresses.Seeds) == 0 || c.State != adminapi.CatalogWaiting {
+		return Result{"members", OK, text, ""}
+	}
+
+	return Result{
+		"members", Failed, text + " at " + strings.Join(n.Addresses.Seeds, ", "),
+		"start p2pd on the other servers; if they are already running, " + member.FirewallAdvice,
+	}
+}
+
 // checkMembers returns one result for each kind of probe, listing the members that failed it. An unreachable member is
 // reported once, and is excluded from the other results.
 func checkMembers(n adminapi.NodeStatus, members []adminapi.MemberProbe) (results []Result) {
-	if len(members) == 0 {
-		return []Result{{"members", OK, "this node has not discovered any other members", ""}}
-	}
-
 	var to, from, udp, clocks []string
 	for _, m := range members {
 		name := m.Label() + " at " + m.PeerAddr
@@ -104,7 +117,7 @@ func checkMembers(n adminapi.NodeStatus, members []adminapi.MemberProbe) (result
 	}
 
 	reached := len(members) - len(to)
-	hint := "start p2pd on the affected hosts and open the TCP ports shown; if a host is permanently gone, " +
+	hint := "start p2pd on the affected hosts, and " + member.FirewallAdvice + "; if a host is permanently gone, " +
 		removalAdvice(members)
 	if reached == 0 {
 		hint = "check this host's network first; then " + hint
@@ -242,7 +255,8 @@ func checkCertificate(t adminapi.NodeTrust) Result {
 	case t.Waiting != "":
 		return Result{
 			"certificate", Failed, t.Waiting,
-			"check the join and trust.token_file settings, and make sure that a server is running",
+			"check the join and trust.token_file settings, make sure that a server is running, and " +
+				member.FirewallAdvice,
 		}
 	case t.Server:
 		return Result{"certificate", OK, "this node is a server", ""}

@@ -10,9 +10,12 @@ import (
 	"go.yaml.in/yaml/v4"
 )
 
+// ContainerPort is the port that PlanContainers opens for containers.
+const ContainerPort = "5020"
+
 // containersLine is the p2pd.yaml line that makes the node reachable from containers. It uses a dotted key to avoid
 // conflicting with an existing "registry" section.
-const containersLine = "registry.container_port: 5020 # p2pctl setup --containers\n"
+const containersLine = "registry.container_port: " + ContainerPort + " # p2pctl setup --containers\n"
 
 // containerPortKey matches a line that enables the container port.
 var containerPortKey = regexp.MustCompile(`(?m)^[^#\n]*container_port"?: *"?[1-9]`)

@@ -67,28 +67,6 @@ func (r Route) Summary() string {
 	return text
 }
 
-// GroupBypassed merges routes that bypass the farm for the same reason, for display. A merged route has a name such as
-// "ghcr.io and 10 more".
-func GroupBypassed(routes []Route) (grouped []Route) {
-	count := map[string]int{} // number of routes with each summary
-	for _, r := range routes {
-		count[r.Summary()]++
-	}
-
-	for _, r := range routes {
-		same := count[r.Summary()]
-		if r.Coverage == BypassesFarm && same > 1 {
-			r.Registry += fmt.Sprintf(" and %d more", same-1)
-			count[r.Summary()] = 0
-		}
-		if same > 0 {
-			grouped = append(grouped, r)
-		}
-	}
-
-	return grouped
-}
-
 // A prober tests the routes of a running engine.
 type prober struct {
 	// expect returns the expected route, given the engine's type and settings.
