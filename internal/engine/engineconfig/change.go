@@ -145,8 +145,10 @@ func remove(dir, name string) error {
 }
 
 // replace atomically writes a file under dir, preserving the owner of an existing file. permissionsFor determines the
-// mode.
+// mode. Missing directories are created with mode 0755 regardless of the umask, because the node runs as another user
+// and reads the engine's configuration.
 func replace(dir, name, text string) error {
+	newDirs := missingParents(filepath.Join(dir, name))
 	if err := atomicfile.MkdirAll(dir, 0o755); err != nil {
 		return err
 	}
@@ -159,6 +161,11 @@ func replace(dir, name, text string) error {
 
 	if err := root.MkdirAll(filepath.Dir(name), 0o755); err != nil {
 		return err
+	}
+	for _, path := range newDirs {
+		if err := os.Chmod(path, 0o755); err != nil {
+			return err
+		}
 	}
 
 	old, _ := root.Lstat(name) // nil for a new file
@@ -189,6 +196,16 @@ func replace(dir, name, text string) error {
 	}
 
 	return syncParents(dir, name)
+}
+
+// missingParents returns the parent directories of path that do not exist.
+func missingParents(path string) (missing []string) {
+	for dir := filepath.Dir(path); dir != filepath.Dir(dir); dir = filepath.Dir(dir) {
+		if _, err := os.Lstat(dir); errors.Is(err, fs.ErrNotExist) {
+			missing = append(missing, dir)
+		}
+	}
+	return missing
 }
 
 // headerKey matches the TOML key "header" in a table name, a dotted key or an assignment, with or without quotes.

@@ -4,6 +4,7 @@ import (
 	"os"
 	"path/filepath"
 	"strings"
+	"syscall"
 	"testing"
 )
 
@@ -41,6 +42,28 @@ func TestChangeCannotWriteOutsideRootDirectory(t *testing.T) {
 				t.Errorf("writing %v through %s = %v, file outside the root = %q; want an error and no change",
 					after, dir, err, got.Text)
 			}
+		}
+	}
+}
+
+// The node runs as another user, and must be able to read the engine's files. Existing directories keep their modes,
+// because some of them protect secrets.
+func TestChangeCreatesDirectoriesDespiteUmask(t *testing.T) {
+	defer syscall.Umask(syscall.Umask(0o077))
+	existing := filepath.Join(t.TempDir(), "etc")
+	must(t, os.Mkdir(existing, 0o700))
+	root := filepath.Join(existing, "docker", "certs.d")
+	registry := filepath.Join(root, "docker.io")
+
+	must(t, Change{Root: root, Path: filepath.Join(registry, hostsFile), After: Content{"new", true}}.write())
+	must(t, Change{Path: filepath.Join(existing, "key.pem"), After: Content{"new", true}}.write())
+
+	modes := map[string]os.FileMode{existing: 0o700, filepath.Dir(root): 0o755, root: 0o755, registry: 0o755}
+	for dir, want := range modes {
+		info, err := os.Stat(dir)
+		must(t, err)
+		if got := info.Mode().Perm(); got != want {
+			t.Errorf("mode of %s = %o; want %o", dir, got, want)
 		}
 	}
 }
