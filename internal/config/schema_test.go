@@ -7,6 +7,7 @@ import (
 	"testing"
 
 	"github.com/pullonce/pullonce/internal/config"
+	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/test/golden"
 )
 
@@ -41,8 +42,8 @@ func sectionSchema(prefix, indent string) string {
 
 		seen[name] = true
 		if name == "<name>" {
-			return `{"type": ["object", "null"], "additionalProperties": ` +
-				sectionSchema(prefix+name+".", indent) + "}"
+			const upstreams = `{"type": ["object", "null"], "propertyNames": %s, "additionalProperties": %s}`
+			return fmt.Sprintf(upstreams, upstreamNameSchema(), sectionSchema(prefix+name+".", indent))
 		}
 
 		schema := valueSchema(k)
@@ -54,6 +55,15 @@ func sectionSchema(prefix, indent string) string {
 
 	const object = `{"type": ["object", "null"], "additionalProperties": false, "properties": {`
 	return object + "\n" + strings.Join(lines, ",\n") + "\n" + indent + "}}"
+}
+
+// upstreamNameSchema returns a schema that rejects the aliases of Docker Hub, as p2pd does.
+func upstreamNameSchema() string {
+	aliases := []string{oci.DockerHub + ":443"}
+	for _, host := range oci.DockerHubAliases() {
+		aliases = append(aliases, host, host+":443")
+	}
+	return fmt.Sprintf(`{"not": {"enum": ["%s"]}}`, strings.Join(aliases, `", "`))
 }
 
 func valueSchema(k config.Key) string {

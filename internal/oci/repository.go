@@ -142,10 +142,14 @@ const DockerHubHost = "registry-1.docker.io"
 // DefaultHostedPrefix is the default name of the farm's own registry.
 const DefaultHostedPrefix = "farm.internal"
 
+// DockerHubAliases returns the other host names of Docker Hub.
+func DockerHubAliases() []string {
+	return []string{DockerHubHost, "index.docker.io", "registry.hub.docker.com"}
+}
+
 // CanonicalUpstream returns DockerHub for the aliases of Docker Hub, and any other name unchanged.
 func CanonicalUpstream(name string) string {
-	switch name {
-	case DockerHubHost, "index.docker.io", "registry.hub.docker.com":
+	if slices.Contains(DockerHubAliases(), name) {
 		return DockerHub
 	}
 	return name

@@ -4,6 +4,8 @@ package kube_test
 
 import (
 	"os"
+	"os/exec"
+	"regexp"
 	"strings"
 	"testing"
 )
@@ -23,6 +25,7 @@ func guideCommand(t *testing.T, text string) string {
 		" packaging/helm/pullonce", " '"+absPath(t, chart)+"'",
 		"registry.example.com/pullonce", "pullonce/pullonce",
 		"NEW_TAG", "next",
+		"NODE1 NODE2", "n1 n2",
 	).Replace(string(page))
 
 	for line := range strings.Lines(adapted) {
@@ -41,4 +44,25 @@ func guideCommand(t *testing.T, text string) string {
 func (c *cluster) runFromGuide(t *testing.T, text string, extraArgs ...string) string {
 	t.Helper()
 	return c.run(t, append([]string{"sh", "-c", guideCommand(t, text) + ` "$@"`, "sh"}, extraArgs...)...)
+}
+
+// listRegistriesCommand returns the command in docs/own-images.md that lists the registries of the nodes' images.
+func listRegistriesCommand(t *testing.T) string {
+	t.Helper()
+	page, err := os.ReadFile("../../docs/own-images.md")
+	must(t, err)
+	return string(regexp.MustCompile(`(?s)kubectl get nodes .*?\n\n`).Find(page))
+}
+
+// Readers copy the command's output to config.upstreams, so it must not list names that p2pd rejects there.
+func TestGuideListsOnlyValidUpstreams(t *testing.T) {
+	const kubectl = `kubectl() {
+	echo docker.io/a/b:1 registry-1.docker.io/a/b:1 index.docker.io/a/b:1 registry.hub.docker.com/a/b:1 \
+		docker.io:443/a/b:1 farm.internal/a:1 registry.example.com/a:1
+}
+`
+	out, err := exec.Command("sh", "-c", kubectl+listRegistriesCommand(t)).CombinedOutput()
+	if want := "docker.io\nregistry.example.com\n"; err != nil || string(out) != want {
+		t.Errorf("listed registries = %q, %v; want %q", out, err, want)
+	}
 }

@@ -10,7 +10,6 @@ import (
 	"net/http"
 	"os"
 	"path/filepath"
-	"regexp"
 	"slices"
 	"strconv"
 	"strings"
@@ -177,12 +176,9 @@ func (l lifecycle) checkPulls(t *testing.T) {
 
 // listRegistries runs the command from docs/own-images.md that lists the registries of the nodes' images.
 func (l lifecycle) listRegistries(t *testing.T) {
-	page, err := os.ReadFile("../../docs/own-images.md")
-	must(t, err)
-	command := regexp.MustCompile(`kubectl get nodes .*`).Find(page)
-
+	command := listRegistriesCommand(t)
 	eventually(t, "docker.io to be listed", func(ctx context.Context) error {
-		out, err := l.try(ctx, "sh", "-c", string(command))
+		out, err := l.try(ctx, "sh", "-c", command)
 		if err == nil && !slices.Contains(strings.Fields(out), "docker.io") {
 			err = fmt.Errorf("registries = %q; want docker.io among them", out)
 		}

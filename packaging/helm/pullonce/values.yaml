@@ -27,7 +27,8 @@ config:
     floor: 3%
   gossip:
     forget_after: 15m
-  # You do not need to list the well-known registries that are in builtin_upstreams.
+  # You do not need to list the well-known registries that are in builtin_upstreams. For Docker Hub, use the name
+  # docker.io. Aliases such as registry-1.docker.io are rejected.
   upstreams:
     docker.io: {}
 
