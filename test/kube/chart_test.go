@@ -91,6 +91,17 @@ func TestGuideProductionStepsIncludeTokenRotation(t *testing.T) {
 	}
 }
 
+// A disruption budget cannot protect a single server, and would block later drains if that server lost the catalog.
+func TestChartOmitsDisruptionBudgetForOneServer(t *testing.T) {
+	for replicas, want := range map[string]bool{"1": false, "2": true, "3": true} {
+		out, err := helm(t, "template", chart, "--set", "servers.allowAnyNode=true,servers.replicas="+replicas)
+		if got := strings.Contains(out, "kind: PodDisruptionBudget"); err != nil || got != want {
+			t.Errorf("helm template with %s servers: error %v, has a disruption budget: %t; want %t",
+				replicas, err, got, want)
+		}
+	}
+}
+
 func TestChartRejectsInvalidValues(t *testing.T) {
 	for values, want := range map[string]string{
 		"image.repository=": "/image/repository",

@@ -26,14 +26,15 @@ const ignoreFullDisk = "config.cache.min_free=1MiB,config.hosted.min_free=1MiB,"
 // installCommand returns the install command from docs/kubernetes.md, configured for the test's upstream registries.
 func (l lifecycle) installCommand(t *testing.T, extraFlags string) []string {
 	t.Helper()
-	values := fmt.Sprintf(`caBundleConfigMap=hub-ca,config.upstreams.docker\.io.auth_realm=%s,`+
+	values := fmt.Sprintf(`caBundleConfigMap=corporate-ca,config.upstreams.docker\.io.auth_realm=%s,`+
 		`config.upstreams.inside\.example.url=http://inside.pullonce.svc:8080`, l.hub.TokenURL())
 	install := guideCommand(t, "helm upgrade --install")
 	return []string{"sh", "-c", fmt.Sprintf("%s --set '%s,%s' %s", install, values, ignoreFullDisk, extraFlags)}
 }
 
-// install installs the chart and verifies it with p2pctl doctor. The cluster must have exactly one node.
-func (l lifecycle) install(t *testing.T) {
+// prepareInstall creates the objects that installCommand relies on.
+func (l lifecycle) prepareInstall(t *testing.T) {
+	t.Helper()
 	l.apply(t,
 		`{apiVersion: v1, kind: Namespace, `+
 			`metadata: {name: pullonce, labels: {pod-security.kubernetes.io/enforce: privileged}}}`)
@@ -41,7 +42,14 @@ func (l lifecycle) install(t *testing.T) {
 		`{apiVersion: discovery.k8s.io/v1, kind: EndpointSlice, `+
 			`metadata: {name: inside, labels: {kubernetes.io/service-name: inside}},
   addressType: IPv4, endpoints: [{addresses: [`+l.hubHost.Addr().String()+`], conditions: {ready: true}}]}`)
-	l.run(t, "kubectl", "create", "configmap", "hub-ca", "--from-file="+l.farm.CAFile())
+
+	createCA := guideCommand(t, "create configmap corporate-ca")
+	l.run(t, "sh", "-c", strings.Replace(createCA, "=ca.crt", "="+l.farm.CAFile(), 1))
+}
+
+// install installs the chart and verifies it with p2pctl doctor. The cluster must have exactly one node.
+func (l lifecycle) install(t *testing.T) {
+	l.prepareInstall(t)
 
 	if testsize.Long() {
 		// Make the first attempt fail, to check that rerunning the install command repairs a failed release.

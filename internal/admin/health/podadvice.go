@@ -23,7 +23,7 @@ var podWording = strings.NewReplacer(
 	"run `p2pctl doctor` on that host", "run `p2pctl doctor` with `kubectl exec` in the agent's pod on that host",
 	"start empty with `p2pctl catalog restore --empty`",
 	"start empty with `p2pctl catalog restore --empty`. "+
-		"No server is ready while the catalog is lost, so the pod disruption budget blocks `kubectl drain`",
+		"No server is ready while the catalog is lost, so a pod disruption budget can block `kubectl drain`",
 	"run `p2pctl catalog restore [FILE]`",
 	"if a server pod has left the node that has its data, move it back; otherwise run `p2pctl catalog restore [FILE]`",
 	"If a server still has its data, start it", "If a server pod has left the node that has its data, move it back",

@@ -90,8 +90,8 @@ agents:
   maxUnavailable: 10%
 
 servers:
-  # Each server needs its own node. With fewer than 3 replicas, set storageClass, because a pod that moves to another
-  # node loses access to its hostPath data.
+  # Each server needs its own node. A pod that moves to another node loses access to its hostPath data, so pins, users
+  # and pushed images require either 3 replicas or storageClass. For caching alone, 1 replica is enough.
   replicas: 3
   # If empty, data is stored under hostPath. Each server then labels its node and prefers that node when it is
   # rescheduled.

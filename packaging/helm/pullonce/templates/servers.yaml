@@ -43,6 +43,8 @@ spec:
     {{- include "pullonce.selector" (list $ "server") | nindent 4 }}
   ports:
     - {name: gossip, port: {{ .Values.servers.ports.gossip }}}
+{{- /* A budget cannot protect a single server, and would block drains after that server has lost the catalog. */}}
+{{- if gt (int .Values.servers.replicas) 1 }}
 ---
 apiVersion: policy/v1
 kind: PodDisruptionBudget
@@ -53,6 +55,7 @@ spec:
   selector:
     matchLabels:
       {{- include "pullonce.selector" (list $ "server") | nindent 6 }}
+{{- end }}
 {{- if .Values.registryService.enabled }}
 {{- $_ := dig "hosted" "prefix" "" .Values.config | required "registryService needs config.hosted.prefix: set it to the host name that pods use to reach the Service" }}
 ---
