@@ -12,9 +12,10 @@ description: |
   Each host in a farm (cluster) runs p2pd as a local registry mirror. The
   hosts share layers while they download them, so that an image crosses the
   internet once for all of them. Use p2pctl to inspect and manage the farm.
-depends:
-  - ca-certificates
-  - systemd
+# The units need systemd 239, for example for SystemCallFilter=@system-service.
+overrides:
+  deb: {depends: [ca-certificates, systemd (>= 239)]}
+  rpm: {depends: [ca-certificates, systemd >= 239]}
 umask: 0o022
 rpm: {buildhost: pullonce, summary: Peer-to-peer cache for container images}
 contents:

@@ -50,6 +50,22 @@ func TestPrermWarnsIfDaemonJSONListsLocalMirror(t *testing.T) {
 	}
 }
 
+// dpkg has a separate purge step that disables the units, so "apt remove" leaves them enabled for a reinstallation.
+func TestPrermDisablesUnitsOnlyOnRPMRemoval(t *testing.T) {
+	for prepare, want := range map[string]bool{
+		"set -- 0":                           true,
+		"set -- 0; rmdir run/systemd/system": true, // systemd is not running
+		"set -- 1":                           false,
+		"set -- remove":                      false,
+		"set -- upgrade 2":                   false,
+	} {
+		out, err := runPrerm(t, prepare)
+		if err != nil || strings.Contains(out, "systemctl disable") != want {
+			t.Errorf("prerm after %q returned %v, output %q; want the units disabled: %t", prepare, err, out, want)
+		}
+	}
+}
+
 func TestPrermWarnsIfDrainFails(t *testing.T) {
 	if out, err := runPrerm(t, ""); err != nil || !strings.Contains(out, "a purge deletes") {
 		t.Errorf("prerm returned %v with output %q; want a warning that a purge deletes the images", err, out)
