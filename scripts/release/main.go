@@ -63,12 +63,12 @@ func run(ctx context.Context, args []string, stdout io.Writer) (err error) {
 	switch flags.Arg(0) {
 	case "all":
 		return r.all(ctx)
-	case "deb":
-		return r.packages(ctx, runtime.GOARCH, "deb")
+	case "deb", "rpm":
+		return r.packages(ctx, runtime.GOARCH, flags.Arg(0))
 	case "installer":
 		return r.writeInstaller()
 	case "image":
 		return r.writeImage(ctx, runtime.GOARCH)
 	}
-	return fmt.Errorf("cannot build %q: want all, deb, installer or image", flags.Arg(0))
+	return fmt.Errorf("cannot build %q: want all, deb, rpm, installer or image", flags.Arg(0))
 }

@@ -13,6 +13,8 @@ import (
 	"testing"
 
 	"github.com/pullonce/pullonce/test/docpage"
+	"github.com/pullonce/pullonce/test/needs"
+	"github.com/pullonce/pullonce/test/systemtest"
 )
 
 const (
@@ -44,13 +46,14 @@ cp v2/install.sh corrupt
 cp v2/install.sh incomplete
 ln v2-rc1/*.deb "corrupt/pullonce_2_$arch.deb"`
 
-// serveReleases builds the test releases and serves them on the host at releaseServer.
-func serveReleases(t *testing.T, h *host) {
+// serveReleases builds the test releases with a script such as releasesScript, and serves them on the host at
+// releaseServer.
+func serveReleases(t *testing.T, h *host, script string) {
 	t.Helper()
 	dir := t.TempDir()
 	checkout, err := filepath.Abs(root)
 	check(t, err)
-	build := exec.CommandContext(h.ctx, "sh", "-c", releasesScript, "sh", checkout, packages, dir)
+	build := exec.CommandContext(h.ctx, "sh", "-c", script, "sh", checkout, packages, dir)
 	if out, err := build.CombinedOutput(); err != nil {
 		t.Fatalf("build the test releases: %v\n%s", err, out)
 	}
@@ -86,12 +89,15 @@ func (h *host) mustHavePackage(want string) {
 	}
 }
 
+// restartAdvice is the command that the installer suggests if an upgrade did not restart the services.
+const restartAdvice = "sudo systemctl restart p2pd && sudo systemctl try-restart p2pengine"
+
 // This test runs install.sh with the commands in docs/docker.md. Its steps share one host.
 func TestInstallerLifecycle(t *testing.T) {
 	t.Parallel()
 	hosts := newHosts(t, "host")
 	h := hosts[0]
-	serveReleases(t, h)
+	serveReleases(t, h, releasesScript)
 
 	page := docpage.Read(t, filepath.Join(root, "docs/docker.md"))
 	fromMirror := strings.TrimSpace(page.Take("PULLONCE_DOWNLOAD_URL=https://"))
@@ -158,6 +164,7 @@ done | grep '^+'`
 		{"installation does not start node", func(*testing.T) {
 			h.mustExit(0, install(candidate), "installed version 2~rc1", "sudo p2pctl join")
 			h.mustHavePackage("2~rc1 installed")
+			h.mustExit(0, "dpkg-query -Wf '${Depends}' pullonce", "ca-certificates", "systemd (>= 239)")
 			h.run("! systemctl is-active p2pd && ! systemctl is-enabled p2pd && test -z \"$(ls -A /root/tmp)\"")
 		}},
 		{"rerun changes nothing", func(*testing.T) {
@@ -191,13 +198,158 @@ done | grep '^+'`
 			h.mustExit(0, "cd 'my files' && "+fromDirectory, "installed version 2\n")
 			h.mustHavePackage("2 installed")
 		}},
+		{"rerun fails until old node is restarted", func(*testing.T) {
+			// Replace the program as an upgrade does, but without restarting the node.
+			h.run("systemctl restart p2pd && cp -p /usr/bin/p2pd /usr/bin/new && mv /usr/bin/new /usr/bin/p2pd")
+			h.mustChangeNothing(1, install(final), "still runs the previous version", restartAdvice)
+
+			h.run(restartAdvice + " && ! systemctl is-active p2pengine")
+			h.mustChangeNothing(0, install(final), "already installed")
+		}},
+		{"rerun checks configuration unless node is stopped", func(*testing.T) {
+			h.run("systemctl stop p2pd && echo 'colour: red' >>/etc/p2pd/p2pd.yaml")
+			h.mustChangeNothing(0, install(final), "already installed")
+
+			h.run("! systemctl start p2pd")
+			h.mustChangeNothing(1, install(final), "rejects the configuration", restartAdvice)
+		}},
+		{"installation ignores failure of purged node", func(*testing.T) {
+			h.run("systemctl is-failed p2pd && dpkg --purge pullonce")
+			h.mustExit(0, install(candidate), "sudo p2pctl join")
+		}},
 		{"upgrade fails if node does not restart", func(*testing.T) {
-			h.run("systemctl stop p2pd && dpkg --purge pullonce")
-			h.mustExit(0, install(candidate))
 			h.run("systemctl enable --now p2pd && mkdir -p /etc/systemd/system/p2pd.service.d")
 			h.write("/etc/systemd/system/p2pd.service.d/broken.conf", "[Service]\nExecStartPre=/bin/false")
 
-			h.mustExit(1, install(final), "p2pd did not start after the upgrade", "journalctl -u p2pd")
+			h.mustExit(1, install(final), "installed version 2\n", "p2pd is not running", "journalctl -u p2pd")
+			h.mustExit(1, install(final), "already installed", "p2pd is not running", "journalctl -u p2pd")
+		}},
+	})
+}
+
+// rpmReleasesScript is like releasesScript, but creates releases that contain only an RPM package.
+const rpmReleasesScript = `set -e
+cd "$1"
+export SOURCE_DATE_EPOCH=0
+for target in rpm installer; do
+	go run ./scripts/release -out "$3/v2-rc1" -version v2-rc1 -package-version '2~rc1' $target
+	go run ./scripts/release -out "$3/v2" -version v2 -package-version 2 $target
+done`
+
+// rpmHostScript makes a Debian machine resemble an RPM-based host, by installing rpm and dnf and removing the Debian
+// programs that the installer and the package look for.
+const rpmHostScript = `set -e
+dpkg --force-unsafe-io --install /dnf/*.deb
+rm /usr/bin/dpkg-query /usr/bin/deb-systemd-invoke
+mkdir /root/mocks`
+
+// dummySystemdScript installs an empty RPM package that satisfies Pullonce's dependencies. Its parameter is the systemd
+// version.
+const dummySystemdScript = `set -e
+cd /root
+cat >systemd.spec <<END
+Name: systemd
+Version: %d
+Release: 1
+Summary: Dummy package
+License: none
+Provides: ca-certificates /bin/sh
+%%description
+%%files
+END
+rpmbuild -bb systemd.spec
+rpm --upgrade rpmbuild/RPMS/*/systemd-%[1]d-1.*.rpm`
+
+// holdRPMLock starts a service, rpm-lock, that holds rpm's transaction lock until it is stopped.
+const holdRPMLock = `systemd-run --unit rpm-lock --service-type notify --property NotifyAccess=all python3 -c '
+import fcntl, os, signal, sys
+lock = open(sys.argv[1], "w")
+fcntl.lockf(lock, fcntl.LOCK_EX)
+os.system("systemd-notify --ready")
+signal.pause()' "$(rpm --eval '%{_rpmlock_path}')"`
+
+// This test installs, upgrades and removes the RPM package with Debian's rpm and dnf. Its steps share one host.
+func TestInstallerWithRPM(t *testing.T) {
+	systemtest.OnlyLong(t, "TestInstallerLifecycle runs the installer with the deb package")
+	t.Parallel()
+	_, err := os.Stat(systemtest.Tool("dnf"))
+	needs.NoError(t, err)
+
+	hosts := newHosts(t, "host")
+	h := hosts[0]
+	serveReleases(t, h, rpmReleasesScript)
+	h.run(rpmHostScript)
+
+	install := func(tag string) string {
+		const command = "curl -fsS %s/install.sh | PATH=/root/mocks:$PATH PULLONCE_DOWNLOAD_URL=%[1]s sh"
+		return fmt.Sprintf(command, releaseServer+"/"+tag)
+	}
+	mock := func(path, script string) {
+		h.write(path, "#!/bin/sh\n"+script)
+		h.run("chmod +x " + path)
+	}
+
+	runSteps(t, hosts, []step{
+		{"old systemd is rejected", func(*testing.T) {
+			h.run(fmt.Sprintf(dummySystemdScript, 238))
+			h.mustExit(1, install(candidate), "systemd >= 239 is needed", "the package manager failed")
+			h.run(fmt.Sprintf(dummySystemdScript, 239))
+		}},
+		{"failed scriptlet is reported", func(*testing.T) {
+			h.run("mv /usr/bin/systemd-sysusers /root && ln -s false /usr/bin/systemd-sysusers")
+			h.mustExit(1, install(candidate), "scriptlet failed", "the installation is incomplete")
+			h.run("mv /root/systemd-sysusers /usr/bin")
+		}},
+		{"rerun completes installation", func(*testing.T) {
+			// Reinstalling the package must not count as a removal, which would disable this unit.
+			h.run("systemctl enable p2pengine")
+			h.mustExit(0, install(candidate), "installed version 2~rc1", "sudo p2pctl join")
+			h.run("systemctl is-enabled p2pengine && ! systemctl is-active p2pd")
+
+			h.run("systemctl enable --now p2pd p2pengine")
+			h.mustExit(0, install(candidate), "already installed", "sudo p2pctl status")
+		}},
+		{"wait for lock times out", func(t *testing.T) {
+			h.run(holdRPMLock)
+			mock("/root/mocks/sleep", "echo $1 >>/root/slept")
+			h.mustExit(1, install(final), "transaction lock", "the package manager failed")
+
+			if got := h.run("touch /root/slept; awk '{ sum += $1 } END { print sum }' /root/slept"); got != "300\n" {
+				t.Errorf("installer slept for %q seconds; want 300", got)
+			}
+		}},
+		{"upgrade waits for lock", func(t *testing.T) {
+			before := h.pid()
+			mock("/root/mocks/sleep", "systemctl stop rpm-lock")
+			h.mustExit(0, install(final), "waiting for another", "installed version 2\n")
+
+			h.run("systemctl is-enabled p2pd && systemctl is-enabled p2pengine")
+			if after := h.pid(); after == before || after == "0" {
+				t.Errorf("p2pd PID = %s before the upgrade and %s after; want a new process", before, after)
+			}
+		}},
+		{"downgrade is rejected", func(*testing.T) {
+			h.mustExit(2, install(candidate), "which is newer than", "the package manager failed")
+		}},
+		{"rerun fails until old node is restarted", func(*testing.T) {
+			h.run("cd /root && curl -fsSO " + releaseServer + "/v2-rc1/pullonce-2-rc1-1.$(uname -m).rpm")
+			h.run("dnf --assumeyes --releasever 1 downgrade /root/pullonce-2-rc1-1.*.rpm")
+			h.run("echo 'colour: red' >>/etc/p2pd/p2pd.yaml")
+			h.mustExit(1, install(final), "version 2 rejects the configuration", restartAdvice)
+			h.mustExit(1, install(final), "already installed", "version 2 rejects the configuration")
+
+			h.run("sed -i /^colour/d /etc/p2pd/p2pd.yaml")
+			h.mustExit(1, install(final), "still runs the previous version", restartAdvice)
+
+			h.run(strings.ReplaceAll(restartAdvice, "sudo ", ""))
+			h.mustExit(0, install(final), "already installed")
+		}},
+		{"removal disables units", func(t *testing.T) {
+			h.run("dnf --assumeyes --releasever 1 remove --noautoremove pullonce")
+			h.run("! systemctl is-active p2pd p2pengine && test -e /etc/p2pd/p2pd.yaml")
+			if left := h.run("find /etc/systemd -name 'p2p*'"); left != "" {
+				t.Errorf("removal left units enabled:\n%s", left)
+			}
 		}},
 	})
 }
