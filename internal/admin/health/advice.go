@@ -38,7 +38,7 @@ var warningKinds = [...]warningKind{
 		"run `p2pctl catalog restore [FILE]` on a server, or start empty with `p2pctl catalog restore --empty`",
 	},
 	{adminapi.WarnCatalogReplica, "do not delete that server's data, and do not stop any other server"},
-	{adminapi.WarnVersion, "upgrade the older hosts, one minor release at a time"},
+	{adminapi.WarnVersion, "upgrade the older hosts, one minor version at a time"},
 	{adminapi.WarnQuorum, "start p2pd on these servers, or check the network between them and this host"},
 	{adminapi.WarnNetwork, "check this host's own network first, then the other hosts"},
 	{adminapi.WarnServers, "start a server"},
