@@ -70,7 +70,7 @@ MIXED_PACKAGES = $(filter-out $(SYSTEM_PACKAGES),$(patsubst %/,%,$(sort $(dir $(
 SYSTEM_TEST = $(GO_TEST) -tags system -count=1 $(TEST_FLAGS) -p 2 -parallel 4 $(if $(V)$(value RUN),-v)
 SYSTEM_TOOLS = engines $(if $(PKG),$(if $(findstring deb,$(PKG))$(findstring e2e,$(PKG)),ansible) $(findstring kube,$(PKG)),ansible kube)
 # Only make test-long uses these. BuildKit takes minutes to compile.
-SYSTEM_TOOLS += $(if $(PULLONCE_TEST_LONG),buildkit compose dnf gitea qemu)
+SYSTEM_TOOLS += $(if $(PULLONCE_TEST_LONG),buildkit compose debs gitea qemu)
 
 # PKG=./test/kube  only these packages
 # RUN=regexp       only these tests; implies V=1, so that skipped tests are shown

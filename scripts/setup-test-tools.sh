@@ -8,7 +8,7 @@
 #   buildkit  BuildKit
 #   browser   Chromium, from Debian
 #   qemu      qemu-user, from Debian
-#   dnf       Debian's rpm and dnf packages, which tests install in the Debian system
+#   debs      Debian's packages of dnf, ufw and firewalld, which tests install in the Debian system
 #   release   Debian packages, and programs from conda-forge
 #   ansible, compose, docs, gitea, kube
 #             programs from conda-forge
@@ -98,12 +98,13 @@ make_debian() {
 		rm -f "$1"/etc/systemd/system/multi-user.target.wants/ssh.service
 }
 
-# make_dnf downloads rpm, dnf and the dependencies that the Debian system lacks.
-make_dnf() {
+# make_debs downloads the packages in $debs, and the dependencies that the Debian system lacks.
+make_debs() {
 	need_root && mkdir -p "$1/partial" && apt-get update -qq || return
+	# shellcheck disable=SC2086 # one word for each package
 	apt-get install -y -qq --download-only --no-install-recommends -o "Dir::Cache::archives=$1" \
 		-o "Dir::State::status=$PWD/.cache/tools/debian/var/lib/dpkg/status" \
-		-o Dir::Cache::pkgcache= -o Dir::Cache::srcpkgcache= rpm dnf
+		-o Dir::Cache::pkgcache= -o Dir::Cache::srcpkgcache= $debs
 }
 
 # unpack_packages extracts packages from $docker_release into a temporary directory and changes to it. It uses separate
@@ -232,9 +233,11 @@ each_missing() {
 			tool docker-29 "$docker_release $(cat tools/dockerd/go.mod tools/containerd/go.mod)" make_docker_29 "Docker 29, built from source"
 			;;
 		buildkit) tool buildkit "$(cat tools/buildkit/go.mod)" make_buildkit "BuildKit, built from source" ;;
-		dnf)
+		debs)
 			tool debian "$(own_release)" make_debian "a Debian system"
-			tool dnf "$(readlink .cache/tools/debian)" make_dnf "rpm and dnf for the Debian system"
+			for debs in "dnf rpm" ufw "firewalld netbase"; do
+				tool "${debs%% *}" "$debs $(readlink .cache/tools/debian)" make_debs "for the Debian system: $debs"
+			done
 			;;
 		browser | qemu) ;;
 		*) tool "$group" "$(conda_packages "$group")" make_conda_prefix "from conda-forge: $(conda_packages "$group")" ;;
@@ -263,10 +266,10 @@ groups=${*:-engines}
 tools=""
 for group in $groups; do
 	case $group in
-	engines | buildkit | browser | qemu | dnf | release | ansible | compose | docs | gitea | kube) ;;
+	engines | buildkit | browser | qemu | debs | release | ansible | compose | docs | gitea | kube) ;;
 	*)
 		echo "setup-test-tools: unknown group $group:" \
-			"want engines, buildkit, browser, qemu, dnf, release, ansible, compose, docs, gitea or kube" >&2
+			"want engines, buildkit, browser, qemu, debs, release, ansible, compose, docs, gitea or kube" >&2
 		exit 2
 		;;
 	esac

@@ -49,13 +49,13 @@ printf '[Service]\nEnvironment=P2PD_CACHE_MIN_FREE=1MiB P2PD_HOSTED_MIN_FREE=1Mi
 	`>/etc/systemd/system/service.d/disk.conf`
 
 // newHosts boots one machine per name on a shared network. Each machine mounts the packages at /packages, the test
-// runner's /usr at /host-usr, the Docker tools at /docker-26, /docker-29 and /buildx, and Debian's packages of rpm and
-// dnf at /dnf.
+// runner's /usr at /host-usr, the Docker tools at /docker-26, /docker-29 and /buildx, and additional Debian packages
+// at /dnf, /ufw and /firewalld.
 func newHosts(t *testing.T, names ...string) []*host {
 	t.Helper()
 	system := systemtest.Tool("debian")
 	binds := map[string]string{"/packages": packages, "/host-usr": "/usr"}
-	for _, tool := range []string{"docker-26", "docker-29", "buildx", "dnf"} {
+	for _, tool := range []string{"docker-26", "docker-29", "buildx", "dnf", "ufw", "firewalld"} {
 		if dir, err := filepath.EvalSymlinks(systemtest.Tool(tool)); err == nil {
 			binds["/"+tool] = dir
 		}
