@@ -67,6 +67,10 @@ func upstreamNameSchema() string {
 }
 
 func valueSchema(k config.Key) string {
+	if k.Path == "builtin_upstreams" {
+		const list = `{"allOf": [{"$ref": "#/definitions/values"}, {"items": %[1]s}, %[1]s]}`
+		return fmt.Sprintf(list, upstreamNameSchema())
+	}
 	if names := k.RuleKeys(); names != nil {
 		const rules = `{"type": "array", "items": {"type": "object", "propertyNames": {"enum": ["%s"]}}}`
 		return fmt.Sprintf(rules, strings.Join(names, `", "`))

@@ -122,6 +122,7 @@ func TestChartRejectsInvalidValues(t *testing.T) {
 		"image.repository=a/b,config.hosted.retention[0].keep_last=1": "keep_last",
 
 		`config.upstreams.registry-1\.docker\.io.tag_ttl=1s`:             "registry-1.docker.io",
+		`config.builtin_upstreams={quay.io,index.docker.io}`:             "builtin_upstreams",
 		`config.upstreams.docker\.io:443.tag_ttl=1s`:                     "docker.io:443",
 		`agents.config.upstreams.index\.docker\.io.tag_ttl=1s`:           "index.docker.io",
 		`servers.config.upstreams.registry\.hub\.docker\.com.tag_ttl=1s`: "registry.hub.docker.com",
