@@ -344,6 +344,13 @@ func TestInstallerWithRPM(t *testing.T) {
 			h.run(strings.ReplaceAll(restartAdvice, "sudo ", ""))
 			h.mustExit(0, install(final), "already installed")
 		}},
+		{"upgrade of stopped node reports rejected configuration", func(*testing.T) {
+			h.run("dnf --assumeyes --releasever 1 downgrade /root/pullonce-2-rc1-1.*.rpm")
+			h.run("systemctl enable p2pd && systemctl stop p2pd && echo 'colour: red' >>/etc/p2pd/p2pd.yaml")
+			h.mustExit(1, install(final), "rejects the configuration", "installation script failed")
+
+			h.run("sed -i /^colour/d /etc/p2pd/p2pd.yaml && systemctl start p2pd")
+		}},
 		{"removal disables units", func(t *testing.T) {
 			h.run("dnf --assumeyes --releasever 1 remove --noautoremove pullonce")
 			h.run("! systemctl is-active p2pd p2pengine && test -e /etc/p2pd/p2pd.yaml")
