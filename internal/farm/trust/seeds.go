@@ -13,9 +13,11 @@ import (
 	"sync"
 	"time"
 
+	"github.com/pullonce/pullonce/internal/farm/member"
 	"github.com/pullonce/pullonce/internal/farm/trust/handshake"
 	"github.com/pullonce/pullonce/internal/farm/trust/token"
 	"github.com/pullonce/pullonce/internal/support/hostnet"
+	"github.com/pullonce/pullonce/internal/support/sleep"
 )
 
 // A SeedCheck is the result of CheckSeeds.
@@ -97,7 +99,22 @@ func CheckSeeds(ctx context.Context, network hostnet.Network, tok token.Token, s
 	return check, ctx.Err()
 }
 
+// checkSeed checks one seed. If a server's peer port is unreachable, it repeats the check for a while, because a server
+// that has guessed its address restarts with a new one a few seconds after its first member has joined.
 func (t *Trust) checkSeed(ctx context.Context, address string) (_ SeedCheck, isServer bool) {
+	const retryPeriod, retryInterval = 10 * time.Second, 2 * time.Second
+	deadline := time.Now().Add(retryPeriod)
+
+	check, isServer := t.checkSeedOnce(ctx, address)
+	for isServer && check.PeerPortErr != nil && time.Now().Before(deadline) && sleep.For(ctx, retryInterval) == nil {
+		if again, _ := t.checkSeedOnce(ctx, address); again.Accepted {
+			check = again
+		}
+	}
+	return check, isServer
+}
+
+func (t *Trust) checkSeedOnce(ctx context.Context, address string) (_ SeedCheck, isServer bool) {
 	requesting, cancel := context.WithTimeout(ctx, connectTimeout+replyWait)
 	defer cancel()
 
@@ -117,8 +134,8 @@ func (t *Trust) checkSeed(ctx context.Context, address string) (_ SeedCheck, isS
 		conn, err = t.dial(ctx, reply.NextPeerAddress)
 	}
 	if err != nil {
-		closed := fmt.Errorf("cannot connect to the peer port of %s: %w; open that port in the seed's firewall, "+
-			"or set peer.advertise and gossip.advertise on the seed if it is behind NAT", address, err)
+		closed := fmt.Errorf("cannot connect to the peer port of %s: %w; if that host is behind NAT, set its "+
+			"peer.advertise and gossip.advertise; otherwise, %s", address, err, member.FirewallAdvice)
 		return SeedCheck{Accepted: true, PeerPortErr: closed}, isServer
 	}
 	_ = conn.Close()

@@ -3,7 +3,9 @@ package farmtest
 import (
 	"net/netip"
 	"strings"
+	"sync"
 	"testing"
+	"time"
 
 	"github.com/pullonce/pullonce/internal/farm/trust"
 	"github.com/pullonce/pullonce/internal/support/hostnet"
@@ -55,4 +57,31 @@ func TestCheckSeedsTriesNextPeerAddress(t *testing.T) {
 			})
 		})
 	}
+}
+
+// After its first member has joined, such a server needs a few seconds to restart with its new address. Agents that
+// join in the meantime must not be rejected.
+func TestCheckSeedsWaitsForServerToChangeAddress(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.Start(t, testfarm.Options{Servers: 1})
+		server := f.Nodes[0]
+		seed := server.GossipAddress()
+		server.Config.PeerAdvertise = f.Outside.IP().String() + ":5947" // refuses connections
+		server.Restart()
+
+		var checking sync.WaitGroup
+		defer checking.Wait()
+		checking.Go(func() {
+			got, err := trust.CheckSeeds(t.Context(), f.Outside, f.AgentToken, []string{seed})
+			if err != nil || !got.Accepted || got.PeerPortErr != nil {
+				t.Errorf("CheckSeeds() = %+v, %v; want the token accepted and the peer port open", got, err)
+			}
+		})
+
+		time.Sleep(5 * time.Second)
+		server.Stop()
+		time.Sleep(2 * time.Second)
+		server.Config.PeerAdvertise = ""
+		server.Start()
+	})
 }
