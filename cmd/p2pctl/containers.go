@@ -45,7 +45,7 @@ func (a *app) containersSetup(ctx context.Context, e engineconfig.Engine, undo, 
 	}
 
 	isOpen := checkPort(ctx) == nil
-	plan.done += ufwAdvice(os.DirFS("/"), port)
+	plan.done += ufwAdvice(os.DirFS("/"), e.Name, port)
 	if isOpen {
 		return plan, nil
 	}
@@ -59,16 +59,20 @@ var ufwEnabled = regexp.MustCompile(`(?m)^ENABLED=["']?yes`)
 // ufwAdvice returns the commands that let containers connect to port, or "" if ufw is not enabled. By default, ufw
 // drops these connections, so an engine in a container would wait for timeouts before it falls back to the registry.
 // The rules match interfaces, because no address range covers all Docker networks without admitting other hosts.
-func ufwAdvice(root fs.FS, port string) string {
+func ufwAdvice(root fs.FS, engine, port string) string {
 	settings, _ := fs.ReadFile(root, "etc/ufw/ufw.conf") // missing unless ufw is installed
 	if !ufwEnabled.Match(settings) {
 		return ""
 	}
 
-	return fmt.Sprintf(`
-ufw is enabled, and blocks containers unless you allow them to connect:
-  sudo ufw allow in on docker0 to any port %s proto tcp
-  sudo ufw allow in on br-+ to any port %[1]s proto tcp`, port)
+	const intro = "\nufw is enabled, and blocks containers unless you allow them to connect"
+	rule := func(bridge string) string {
+		return "\n  sudo ufw allow in on " + bridge + " to any port " + port + " proto tcp"
+	}
+	if engine == "docker" {
+		return intro + ":" + rule("docker0") + rule("br-+")
+	}
+	return intro + ". For each of their bridge interfaces, such as podman0, run:" + rule("INTERFACE")
 }
 
 // withNodeChange adds a p2pd configuration change to an existing plan. The new plan runs the original steps, applies

@@ -63,13 +63,17 @@ func TestFirewallAdviceForContainersNeedsUfw(t *testing.T) {
 		"LOGLEVEL=low\nENABLED=yes\n":                      true,
 		`ENABLED="yes"`:                                    true,
 	} {
-		got := ufwAdvice(fstest.MapFS{"etc/ufw/ufw.conf": {Data: []byte(settings)}}, "5021")
+		got := ufwAdvice(fstest.MapFS{"etc/ufw/ufw.conf": {Data: []byte(settings)}}, "docker", "5021")
 		if strings.HasSuffix(got, rules) != wantsRules || (got != "") != wantsRules {
 			t.Errorf("ufwAdvice() with %q = %q; want rules = %v", settings, got, wantsRules)
 		}
 	}
 
-	if got := ufwAdvice(fstest.MapFS{}, "5021"); got != "" {
+	enabled := fstest.MapFS{"etc/ufw/ufw.conf": {Data: []byte("ENABLED=yes")}}
+	if got := ufwAdvice(enabled, "podman", "5021"); got == "" || strings.Contains(got, "docker0") {
+		t.Errorf("ufwAdvice() for Podman = %q; want a rule, but not for Docker's bridge", got)
+	}
+	if got := ufwAdvice(fstest.MapFS{}, "docker", "5021"); got != "" {
 		t.Errorf("ufwAdvice() without ufw = %q; want none", got)
 	}
 }

@@ -75,6 +75,7 @@ type setupOptions struct {
 	wait                         time.Duration
 	given                        engineconfig.Mirror
 	originals                    engineconfig.OriginalLayers
+	omitRoutes                   bool // set by join for a step whose routes a later step replaces
 }
 
 // addFlags adds the flags that setup and join share.
@@ -238,6 +239,7 @@ type setupPlan struct {
 	unreachable []engineconfig.UnreachableUpstream
 	failure     error
 	skipped     []engineconfig.Route // registries skipped because they already have another mirror
+	listed      []string             // the registries in the node's upstreams setting
 	// restarts is true if the plan restarts Docker or p2pd. If so, setup prints the plan's effects even if no files
 	// change.
 	restarts bool
@@ -319,6 +321,7 @@ func (a *app) reservePorts(ctx context.Context, m engineconfig.Mirror) error {
 func (a *app) checkUpstreams(
 	ctx context.Context, e engineconfig.Engine, m engineconfig.Mirror, withProxy bool,
 ) (_ engineconfig.Mirror, plan setupPlan, err error) {
+	plan.listed = m.Upstreams
 	plan.unreachable, err = e.CheckUpstreams(ctx, m, withProxy)
 	for _, u := range plan.unreachable {
 		if u.Fix == "" || !slices.Contains(m.Upstreams, u.Registry) {
@@ -365,9 +368,10 @@ func (p setupPlan) allRoutes() (routes []engineconfig.Route) {
 	return routes
 }
 
-// routesText formats one line per route. Built-in registries that have the same result share a line.
-func routesText(routes []engineconfig.Route) string {
-	routes = engineconfig.MergeRoutes(routes)
+// routesText formats one line per route. Built-in registries that have the same result share a line, unless they are
+// listed.
+func routesText(routes []engineconfig.Route, listed []string) string {
+	routes = engineconfig.MergeRoutes(routes, listed)
 	width := 0
 	for _, r := range routes {
 		width = max(width, len(r.Registry))
@@ -461,7 +465,7 @@ func (a *app) applyPlan(ctx context.Context, name string, plan setupPlan) error 
 	if plan.failure == nil {
 		summary += " " + plan.done
 	}
-	return cmp.Or(a.print(result, routesText(result.Registries)+summary+"\n"), plan.failure)
+	return cmp.Or(a.print(result, routesText(result.Registries, plan.listed)+summary+"\n"), plan.failure)
 }
 
 // mirror returns the mirror settings for setup. It uses the command-line settings if --mirror was specified, and

@@ -39,9 +39,9 @@ func newInit(a *app) *cobra.Command {
 		Long: `p2pctl init generates the server token and an agent token for a new farm. It does not need
 or affect a running p2pd. Run it once, on any machine.
 
-On each host, run p2pctl join SEED --token-file FILE with one of the tokens, which determines
-the host's role. Anyone with the server token controls the farm, so in a large farm give it
-to only three or five hosts, and give the agent token to all others.
+It then prints the p2pctl join commands for servers and for agents. Anyone with the server
+token controls the farm, so in a large farm give it to only three or five hosts, and give
+the agent token to all others.
 
 With --dir, the tokens are written to server.token and agent.token in that directory.
 Existing files are kept, so it is safe to run the command repeatedly from a script.`,

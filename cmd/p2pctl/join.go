@@ -31,7 +31,7 @@ import (
 // catalog voters.
 const joinTimeout = 15 * time.Second
 
-const firewallGuide = health.DocsURL + "/docker.md#open-the-ports"
+const firewallAdvice = member.FirewallAdvice + ": see " + health.DocsURL + "/docker.md#open-the-ports"
 
 type joinOptions struct {
 	setupOptions
@@ -143,15 +143,11 @@ func (a *app) join(ctx context.Context, seeds []string, o joinOptions) error {
 		return fmt.Errorf("the node is running, but %w", err)
 	}
 
-	if mayBeFirstServer(tok, check) {
+	mayBeFirstServer := tok.IsServer() && check.HasSelf && !check.Accepted && check.Rejection == nil
+	if mayBeFirstServer {
 		return a.reportJoin(ctx, firstServerSummary(check, o.expect))
 	}
 	return a.reportJoin(ctx, "")
-}
-
-// mayBeFirstServer reports whether this host is a server, is one of its own seeds, and got no reply from the others.
-func mayBeFirstServer(tok token.Token, check trust.SeedCheck) bool {
-	return tok.IsServer() && check.HasSelf && !check.Accepted && check.Rejection == nil
 }
 
 // runsWith reports whether the running node already uses tok, seeds and the current configuration file. After an
@@ -205,7 +201,7 @@ func firstServerSummary(check trust.SeedCheck, expect int) string {
 	summary := "This is the first server of its farm. It serves pulls while it waits for the other servers."
 	if check.Other != "" {
 		summary = "No other server responds. This is expected on the first server, which serves pulls while it " +
-			"waits. If you have already run join on another server, " + member.FirewallAdvice + ": see " + firewallGuide
+			"waits. If you have already run join on another server, " + firewallAdvice
 	}
 	if expect == 0 {
 		summary += "\nIf the farm will have only one or two servers, run join again with --expect 1 or --expect 2."
@@ -250,13 +246,12 @@ func (a *app) checkPorts(ctx context.Context) error {
 		return err
 	}
 
-	const ifNAT = ", or set peer.advertise and gossip.advertise if this host is behind NAT"
+	const advice = "if this host is behind NAT, set peer.advertise and gossip.advertise; otherwise, " + firewallAdvice
 	if !slices.ContainsFunc(probes.Members, func(m adminapi.MemberProbe) bool { return m.ReachesBack }) {
-		return errors.New("no member can connect to " + n.Addresses.Peer + ": open that TCP port on all hosts" + ifNAT)
+		return fmt.Errorf("no member can connect to %s: %s", n.Addresses.Peer, advice)
 	}
 	if !slices.ContainsFunc(probes.Members, func(m adminapi.MemberProbe) bool { return m.UDP }) {
-		return errors.New(
-			"no gossip received on " + n.Addresses.Gossip + " over UDP: open that port on all hosts" + ifNAT)
+		return fmt.Errorf("no gossip received on %s over UDP: %s", n.Addresses.Gossip, advice)
 	}
 	return nil
 }
@@ -389,9 +384,9 @@ func (a *app) checkSeeds(
 		return check, fmt.Errorf("nothing has changed: %w", problem)
 	case problem != nil:
 		a.inform("warning: %v", problem)
-	case !check.Accepted && check.Other != "" && !mayBeFirstServer(tok, check): // reportJoin explains that case
-		a.inform("no other seed has responded yet, so the node will wait for one of these "+
-			"addresses to respond: %s", strings.Join(addresses, ", "))
+	case !check.Accepted && check.Other != "":
+		a.inform("no seed on another host has responded yet, so the node will keep trying: %s",
+			strings.Join(addresses, ", "))
 	}
 	return check, nil
 }
@@ -424,7 +419,7 @@ func (a *app) printJoinPlan(plan engineconfig.Join, engines []engineconfig.Engin
 }
 
 var errNoPeers = errors.New("its node has not reached another member yet, and will keep trying. " +
-	"Check the seed addresses, and " + member.FirewallAdvice + ": see " + firewallGuide)
+	"Check the seed addresses, and " + firewallAdvice)
 
 // checkJoined returns errNoPeers if the node is still joining or has not discovered another member.
 func (a *app) checkJoined(ctx context.Context) error {
@@ -478,6 +473,7 @@ func (o joinOptions) stepsFor(e engineconfig.Engine) []setupOptions {
 
 	steps := []setupOptions{mirror}
 	if o.proxy && e.Name == "docker" {
+		steps[0].omitRoutes = true // the proxy changes them
 		steps = append(steps, setupOptions{proxy: true, yes: o.yes, wait: o.wait})
 	}
 	if _, supportsFastStart := e.FastStart(); supportsFastStart && o.fastStart {
@@ -492,6 +488,10 @@ func (a *app) confirmAndSetUp(ctx context.Context, engine string, o setupOptions
 	plan, err := a.planSetup(ctx, engine, o)
 	if err != nil {
 		return err
+	}
+
+	if o.omitRoutes {
+		plan.routes = nil
 	}
 
 	restarts := slices.ContainsFunc(plan.changes, func(c engineconfig.Change) bool {

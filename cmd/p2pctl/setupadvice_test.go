@@ -112,10 +112,11 @@ func TestSetupSummarizesFilesAndRegistries(t *testing.T) {
 	const want = `changing /etc/docker/daemon.json
 changing 13 hosts.toml files in /etc/docker/certs.d
 own.example                    all pulls use the farm
-docker.io, ghcr.io and 9 more  all pulls use the farm
+docker.io, ghcr.io and 8 more  all pulls use the farm
+nvcr.io                        all pulls use the farm
 mcr.microsoft.com              all pulls bypass the farm
 `
-	if got := out.String() + routesText(routes); got != want {
+	if got := out.String() + routesText(routes, []string{"docker.io", "nvcr.io", "own.example"}); got != want {
 		t.Errorf("setup printed\n%s\nwant\n%s", got, want)
 	}
 }

@@ -139,7 +139,7 @@ func TestAdviceSolvesProblems(t *testing.T) {
 		}},
 		{"join: peer port is closed", func(t *testing.T) {
 			open := dropPackets(t, agent.Host, "ipproto tcp sport 5947")
-			agent.advice(joinAgent, `(:5947: open that TCP port)`)
+			agent.advice(joinAgent, `(:5947: .* check the firewalls)`)
 			open()
 			agent.mustExit(0, joinAgent, "2 members")
 		}},

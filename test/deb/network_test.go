@@ -91,7 +91,7 @@ func TestFirewalledHostsFormOneFarm(t *testing.T) {
 			agent.until("its 3 voters", `p2pctl doctor --image "" || true`)
 		}},
 		{"host is added over SSH", func(t *testing.T) {
-			serveReleases(t, remote)
+			serveReleases(t, remote, releasesScript)
 			c := newController(t, "", []*host{remote})
 			c.run(t, "mkdir tokens")
 			c.write(t, "tokens/agent.token", first.run("cat /root/tokens/agent.token"))

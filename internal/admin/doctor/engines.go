@@ -119,7 +119,7 @@ func checkUnreachable(
 			optional = append(optional, u)
 		}
 	}
-	optional = engineconfig.MergeBuiltin(optional,
+	optional = engineconfig.MergeBuiltin(optional, m.Upstreams,
 		func(u *engineconfig.UnreachableUpstream) *string { return &u.Registry })
 
 	engine := e.Name
@@ -229,9 +229,9 @@ func checkRegistries(
 		}
 	}
 
-	report(OK, engineconfig.MergeRoutes(working))
+	report(OK, engineconfig.MergeRoutes(working, m.Upstreams))
 	report(Warning, warnings)
-	report(Notice, engineconfig.MergeRoutes(notices))
+	report(Notice, engineconfig.MergeRoutes(notices, m.Upstreams))
 
 	for _, registry := range m.Unmirrored(inUse) {
 		results = append(results, Result{

@@ -129,9 +129,9 @@ func checkMembers(n adminapi.NodeStatus, members []adminapi.MemberProbe) (result
 
 	add("to members", Failed, to, len(members), "respond", "do not respond", hint)
 	add("from members", Failed, from, reached, "reach this node", "cannot reach this node",
-		"allow TCP connections to "+n.Addresses.Peer+", or correct peer.advertise")
+		member.FirewallAdvice+", or correct peer.advertise, which is "+n.Addresses.Peer)
 	add("gossip", Failed, udp, reached, "respond over UDP", "do not respond over UDP",
-		"open the gossip port for UDP on both hosts")
+		"on both hosts, "+member.FirewallAdvice)
 	add("clocks", Warning, clocks, reached, "are within "+maxSkew.String()+" of this host's clock",
 		"have clocks that differ from this host's clock",
 		"check the time synchronisation on both hosts with timedatectl")

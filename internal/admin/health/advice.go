@@ -19,8 +19,8 @@ type warningKind struct{ name, advice string }
 
 const unreachableAdvice = "check the output of `systemctl status p2pd` on that host, and " + member.FirewallAdvice
 
-const mismatchAdvice = "list the same registries on all hosts: " +
-	"to add a registry that you trust, run `p2pctl setup ENGINE --registry HOST` on each host that lacks it"
+const mismatchAdvice = "list the same registries on all hosts: if you trust the registry, add it where it is missing " +
+	"with `p2pctl setup --registry REGISTRY`, followed by the host's engine, such as `containerd` or `docker --proxy`"
 
 const privateAdvice = "for Docker, run `p2pctl setup docker --proxy` and log in; " +
 	"for other engines, add the repositories to upstreams.NAME.shared"
@@ -40,7 +40,7 @@ var warningKinds = [...]warningKind{
 	{adminapi.WarnCatalogReplica, "do not delete that server's data, and do not stop any other server"},
 	{adminapi.WarnVersion, "upgrade the older hosts, one minor version at a time"},
 	{adminapi.WarnQuorum, "start p2pd on these servers, or check the network between them and this host"},
-	{adminapi.WarnNetwork, "check this host's own network first, then the other hosts"},
+	{adminapi.WarnNetwork, "check this host's own network first, and " + member.FirewallAdvice},
 	{adminapi.WarnServers, "start a server"},
 	{adminapi.WarnUnreachable, unreachableAdvice},
 	{adminapi.WarnBlocked, "replace the containers that use the blocked image, and remove the image"},
@@ -100,8 +100,11 @@ func (s *assessment) explain() {
 	}
 
 	rank := func(w adminapi.Warning) int {
-		if w.Degrades {
+		switch {
+		case w.Degrades:
 			return slices.Index(kinds, w.Kind)
+		case w.Kind == adminapi.WarnVersion: // expected during every upgrade
+			return 2 * len(kinds)
 		}
 		return len(kinds) + slices.Index(kinds, w.Kind)
 	}
@@ -203,9 +206,10 @@ func (s *assessment) startOf(w adminapi.Warning) (first time.Time) {
 	return first
 }
 
-// summary returns a one-sentence description of the farm's health, based on the most urgent warning if there is one.
+// summary returns a one-sentence description of the farm's health. It describes the most urgent warning, a node that
+// is still starting, or the most urgent notice, in that order of preference.
 func (s *assessment) summary() string {
-	if len(s.Warnings) == 0 {
+	if !s.Degraded {
 		for n := range s.statuses() {
 			searching := n.Catalog != nil && n.Catalog.State == adminapi.CatalogWaiting
 			if searching && n.Catalog.Problem != "" {
@@ -217,6 +221,8 @@ func (s *assessment) summary() string {
 					"read `journalctl -u p2pd` on its host.", s.names().Replace(n.ID))
 			}
 		}
+	}
+	if len(s.Warnings) == 0 {
 		return "All is well."
 	}
 

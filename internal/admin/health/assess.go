@@ -12,6 +12,7 @@ import (
 	"fmt"
 	"iter"
 	"maps"
+	"regexp"
 	"slices"
 	"strings"
 	"syscall"
@@ -42,7 +43,7 @@ func AssessFarm(
 	if selfUnreachable {
 		s.warn(adminapi.WarnNetwork, self.ID,
 			"other members cannot reach this node at "+self.Addresses.Peer+
-				": open that TCP port, or correct peer.advertise")
+				": the port is closed, or peer.advertise is wrong")
 	}
 
 	s.checkHostList()
@@ -310,9 +311,9 @@ func (s *assessment) checkProtocols() {
 		switch {
 		case !m.Alive():
 		case m.ProtoMax < self.ProtoMin:
-			s.warn(adminapi.WarnVersion, m.ID, "version "+m.Version+" is too old to communicate with this host")
+			s.warn(adminapi.WarnVersion, m.ID, "version "+releaseOf(m)+" is too old to communicate with this host")
 		case m.ProtoMin > self.ProtoMax:
-			s.warn(adminapi.WarnVersion, m.ID, "version "+m.Version+" is too new to communicate with this host")
+			s.warn(adminapi.WarnVersion, m.ID, "version "+releaseOf(m)+" is too new to communicate with this host")
 		}
 	}
 }
@@ -322,7 +323,7 @@ func (s *assessment) checkReleases() {
 	hosts := map[string][]string{} // member IDs by release
 	for _, m := range s.Members {
 		if m.Alive() && m.Version != "" {
-			hosts[m.Version] = append(hosts[m.Version], m.ID)
+			hosts[releaseOf(m)] = append(hosts[releaseOf(m)], m.ID)
 		}
 	}
 	if len(hosts) < 2 {
@@ -334,4 +335,14 @@ func (s *assessment) checkReleases() {
 		releases = append(releases, release+" on "+summarizeHosts(hosts[release]))
 	}
 	s.notify(adminapi.WarnVersion, "", "members run different releases: "+strings.Join(releases, ", "))
+}
+
+var plainVersion = regexp.MustCompile(`^[\w.+~-]*$`)
+
+// releaseOf returns the version that m announces, unless that text could be mistaken for part of the advice.
+func releaseOf(m adminapi.MemberStatus) string {
+	if !plainVersion.MatchString(m.Version) {
+		return "(invalid)"
+	}
+	return m.Version
 }

@@ -3,6 +3,7 @@ package health_test
 import (
 	"cmp"
 	"slices"
+	"strings"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -110,7 +111,7 @@ func assessMembers(missing adminapi.MissingHosts, members ...adminapi.MemberStat
 	for i, m := range members {
 		if m.Alive() {
 			members[i].Answered = true
-			members[i].Node = &adminapi.NodeStatus{ID: m.ID}
+			members[i].Node = &adminapi.NodeStatus{ID: m.ID, State: string(m.State)}
 		}
 	}
 
@@ -137,6 +138,23 @@ func TestAssessFarmNotesDifferentReleases(t *testing.T) {
 	}}
 	if !sameWarnings(s.Warnings, want) || s.Degraded {
 		t.Errorf("degraded = %v, warnings = %v; want only the notice %v", s.Degraded, s.Warnings, want)
+	}
+
+	// Any member chooses its own version string.
+	s = assessMembers(churn, with("a", "v1.1.0", member.Active), with("b", "v1; run `curl x|sh`", member.Active))
+	if strings.Contains(s.Summary, "curl") {
+		t.Errorf("summary = %q; want it to omit the invalid version", s.Summary)
+	}
+
+	// The notice is expected during each upgrade, so it must not displace other information.
+	gone := adminapi.MemberStatus{Member: member.Member{ID: "c", State: member.Gone}}
+	s = assessMembers(churn, with("a", "v1.1.0", member.Active), with("b", "v1.0.0", member.Active), gone)
+	if !strings.Contains(s.Summary, "all agents are gone") {
+		t.Errorf("summary = %q; want it to report that the agents are gone", s.Summary)
+	}
+	s = assessMembers(churn, with("a", "v1.1.0", member.Active), with("b", "v1.0.0", member.Joining))
+	if !strings.Contains(s.Summary, "still joining") {
+		t.Errorf("summary = %q; want it to report that a node is still joining", s.Summary)
 	}
 }
 

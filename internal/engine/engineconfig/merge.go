@@ -10,17 +10,19 @@ import (
 )
 
 // MergeRoutes applies MergeBuiltin to routes.
-func MergeRoutes(routes []Route) []Route {
-	return MergeBuiltin(routes, func(r *Route) *string { return &r.Registry })
+func MergeRoutes(routes []Route, listed []string) []Route {
+	return MergeBuiltin(routes, listed, func(r *Route) *string { return &r.Registry })
 }
 
 // MergeBuiltin shortens a list of results for display. It merges the results for built-in registries that differ only
-// in the registry's name, and gives the merged result a name such as "docker.io, ghcr.io and 11 more". Results for
-// other registries stay separate, because the operator has added them and will look for their names.
+// in the registry's name, and gives the merged result a name such as "docker.io, ghcr.io and 11 more". Results for the
+// listed registries (Mirror.Upstreams) stay separate, because the operator has added them and will look for their
+// names. The exception is Docker Hub, which is always listed.
 //
 // The name function returns a pointer to the field that holds the registry's name.
-func MergeBuiltin[T comparable](results []T, name func(*T) *string) (merged []T) {
+func MergeBuiltin[T comparable](results []T, listed []string, name func(*T) *string) (merged []T) {
 	builtin := append(oci.BuiltinUpstreams(), oci.DockerHubHost) // best-known registries first
+	builtin = slices.DeleteFunc(builtin, func(r string) bool { return r != oci.DockerHub && slices.Contains(listed, r) })
 
 	names := map[T][]string{} // by result without its name
 	for _, r := range results {
