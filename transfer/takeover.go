@@ -146,6 +146,9 @@ func (mgr *Manager) TakeOver(ctx context.Context, q *transferpb.TakeOverRequest)
 		return nil, status.Error(codes.InvalidArgument, "malformed digest")
 	}
 
+	// After a partition, this node may still consider the peer unresponsive. The search would then restart the upstream
+	// download instead of waiting for the peer.
+	mgr.peers.MarkAlive(q.GetNode())
 	mgr.tracker.AddPartialHolder(d, q.GetNode())
 	if s := mgr.find(d); s != nil {
 		reader := s.reader.Load()

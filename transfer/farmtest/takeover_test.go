@@ -58,8 +58,8 @@ func TestPartialBlobOnPeerIsReused(t *testing.T) {
 	}
 }
 
-// Little data is downloaded twice if a blob's owner reconnects after another node has taken over the download. Only the
-// data that the owner had requested but not yet shared is downloaded again (P1, P3).
+// Little data is downloaded twice if a blob's owner reconnects after another node has taken over the download. The
+// owner joins that node's swarm, although it considered the node unresponsive during the partition (P1, P3).
 func TestTakeoverLimitsExtraTrafficIfOwnerReconnects(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		const size = 24 * mib
@@ -74,8 +74,10 @@ func TestTakeoverLimitsExtraTrafficIfOwnerReconnects(t *testing.T) {
 		owner.Host.Reconnect()
 		wait()
 
-		if got := testfarm.UpstreamBytes(f, d); got > size*3/2 {
-			t.Errorf("upstream sent %d bytes of a %d-byte blob; want at most 1.5 copies", got, size)
+		// The owner loses the 1 MiB piece that it was reading, and up to 512 KiB in the connection's buffers.
+		const limit = size + mib + mib/2
+		if got := testfarm.UpstreamBytes(f, d); got > limit {
+			t.Errorf("upstream sent %d bytes of a %d-byte blob; want at most %d", got, size, limit)
 		}
 	})
 }
