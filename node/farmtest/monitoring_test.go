@@ -3,6 +3,7 @@ package farmtest
 import (
 	"context"
 	"fmt"
+	"io/fs"
 	"net/http"
 	"os"
 	"path/filepath"
@@ -103,6 +104,30 @@ func stableMetrics(t *testing.T) map[string]bool {
 	return used
 }
 
+// metricsInSource returns the metric names in the node's source code, mapped to a file that contains each name. The
+// Prometheus registry cannot list them, because some collectors do not describe their metrics.
+func metricsInSource(t *testing.T) map[string]string {
+	t.Helper()
+	literal := regexp.MustCompile(`"(p2pd_\w+)"`)
+	files := map[string]string{}
+	scan := func(path string, _ fs.DirEntry, err error) error {
+		if err != nil || !strings.HasSuffix(path, ".go") || strings.HasSuffix(path, "_test.go") {
+			return err
+		}
+		text, err := os.ReadFile(path)
+		for _, m := range literal.FindAllSubmatch(text, -1) {
+			files[string(m[1])] = path
+		}
+		return err
+	}
+
+	for _, dir := range []string{"cmd/p2pd", "internal", "node", "registryapi", "ring", "transfer"} {
+		testfarm.NoError(t, filepath.WalkDir("../../"+dir, scan))
+	}
+	return files
+}
+
+// The page is generated from a scrape, which omits a labelled metric until it has a series.
 func TestReferencePageListsAllMetrics(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		_, scrape := testfarm.ScrapedFarm(t)
@@ -117,6 +142,7 @@ func TestReferencePageListsAllMetrics(t *testing.T) {
 			"| --- | --- | --- | --- | --- |\n")
 
 		isStable := stableMetrics(t)
+		unlisted := metricsInSource(t)
 		label := regexp.MustCompile(`(\w+)="`)
 		for _, m := range regexp.MustCompile(`# HELP (p2pd_\w+) (.*)\n# TYPE \w+ (\w+)\n(.*)`).FindAllStringSubmatch(
 			scrape(), -1) {
@@ -130,8 +156,12 @@ func TestReferencePageListsAllMetrics(t *testing.T) {
 			}
 			page = fmt.Appendf(page, "| `%s` | %s | %s | %s | %s |\n",
 				m[1], m[3], strings.Join(labels, ", "), stable, m[2])
+			delete(unlisted, m[1])
 		}
 
+		for name, file := range unlisted {
+			t.Errorf("a new node exports no series of %s (%s); want its label values initialized", name, file)
+		}
 		golden.CheckGenerated(t, "../../docs/metrics.md", string(page))
 	})
 }
