@@ -31,12 +31,11 @@ func WithCaller(ctx context.Context, c Caller) context.Context {
 	return context.WithValue(ctx, callerKey{}, c)
 }
 
-// CallerOf returns the Caller stored in ctx by WithCaller. If there is none, it returns an anonymous local Caller.
+// CallerOf returns the Caller stored in ctx by WithCaller. If there is none, it returns the zero Caller: an anonymous
+// remote client, which has the fewest permissions.
 func CallerOf(ctx context.Context) Caller {
-	if c, ok := ctx.Value(callerKey{}).(Caller); ok {
-		return c
-	}
-	return Caller{Local: true}
+	c, _ := ctx.Value(callerKey{}).(Caller)
+	return c
 }
 
 // Network returns the address by which a client is rate-limited. IPv4 addresses are returned unchanged. IPv6 addresses

@@ -78,9 +78,9 @@ func TestCredentialIsRedacted(t *testing.T) {
 	}
 }
 
-func TestCallerDefaultsToAnonymousLocalClient(t *testing.T) {
-	if c := auth.CallerOf(t.Context()); c != (auth.Caller{Local: true}) {
-		t.Errorf("CallerOf(empty context) = %+v; want an anonymous local caller", c)
+func TestCallerDefaultsToAnonymousRemoteClient(t *testing.T) {
+	if c := auth.CallerOf(t.Context()); c != (auth.Caller{}) {
+		t.Errorf("CallerOf(empty context) = %+v; want an anonymous remote caller", c)
 	}
 
 	want := auth.Caller{Authorization: "Bearer a", UsesFarmName: true}
