@@ -62,7 +62,19 @@ func (emptyPolicy) CheckBlocked(oci.Repository, oci.Digest) error         { retu
 func (emptyPolicy) AwaitPlan(context.Context)                             {}
 func (emptyPolicy) HasImports(context.Context, oci.Repository, bool) bool { return false }
 
-// CheckBlocked returns an *auth.DeniedError if d is blocked. Methods that read content already perform this check.
+// CheckBlocked returns an *auth.DeniedError if d is blocked. The Mirror's methods differ in whether and when they call
+// it, so it is not a general hook for access rules:
+//
+//   - Blob, StatBlob and BlobLocation check the blob's digest before fetching anything. So do the Allow, Manifest,
+//     Fetch and WriteBlob methods of Images. FetchForPeer checks only if the blob is not stored yet.
+//   - Manifest checks after fetching, so the upstream may receive a request for a blocked manifest. For a tag, it
+//     checks the digest that the tag resolves to.
+//   - Allow checks only a manifest or blob that is requested by digest. It runs only for upstream repositories, and
+//     never for a request with a grant (auth.Caller.Granted). Such a request is subject only to the checks above.
+//   - Background work checks a layer before prefetching it, and a manifest before reporting its pull to the upstream.
+//
+// Nothing else is checked. In particular, Tags, Referrers, Document, UnpackedLayer, StoreUnpackedLayer, Images.Size
+// and Images.HeldManifest ignore blocks, as does the transfer of pieces between nodes.
 func (m *Mirror) CheckBlocked(repo oci.Repository, d oci.Digest) error {
 	return m.policy.CheckBlocked(repo, d)
 }
