@@ -12,6 +12,11 @@ on:
 permissions:
   contents: read
 
+# A push to a pull request cancels its previous run. Every other run has a group of its own.
+concurrency:
+  group: ci-${{ github.event_name == 'pull_request' && github.ref || github.run_id }}
+  cancel-in-progress: true
+
 jobs:
   check:
     if: github.event_name != 'schedule'
@@ -25,7 +30,15 @@ jobs:
       - uses: actions/checkout@v5
         with: {fetch-depth: 0, persist-credentials: false}
       - uses: actions/setup-go@v6
-        with: {go-version: "1.26", check-latest: true}
+        id: go
+        with: {go-version: "1.26", check-latest: true, cache: false}
+      # setup-go uses one cache key for all jobs, so it would save only the files of the job that finishes first.
+      - uses: actions/cache@v4
+        with:
+          path: |
+            ~/.cache/go-build
+            ~/go/pkg/mod
+          key: go-${{ matrix.targets }}-${{ steps.go.outputs.go-version }}-${{ hashFiles('**/go.sum') }}
       - run: make ${{ matrix.targets }}
       - if: failure()
         uses: actions/upload-artifact@v4
@@ -52,31 +65,10 @@ jobs:
       - uses: actions/checkout@v5
         with: {persist-credentials: false}
       - uses: actions/setup-go@v6
-        with: {go-version: "1.26", check-latest: true}
+        with: {go-version: "1.26", check-latest: true} # no other job uses setup-go's cache
       - run: go run golang.org/x/vuln/cmd/govulncheck@v1.11.0 ./cmd/...
 
-  # System tests make network namespaces and run container engines. They need root on Debian 12, with Node.js and
-  # micromamba. They therefore run on a machine of the project, and only for commits that are on main or tagged.
-  # Without such a runner the job would wait forever, so a repository variable turns it on.
-  all:
-    if: vars.SYSTEM_TESTS == 'true' && (github.event_name == 'push' || github.event_name == 'schedule')
-    runs-on: [self-hosted, linux, x64]
-    timeout-minutes: ${{ (github.event_name == 'schedule' || github.ref_type == 'tag') && 360 || 90 }}
-    steps:
-      - uses: actions/checkout@v5
-        with: {fetch-depth: 0, persist-credentials: false} # the upgrade test builds the previous release
-      - uses: actions/setup-go@v6
-        with: {go-version: "1.26", check-latest: true, cache: false}
-      - if: github.event_name != 'schedule'
-        run: .ci/run
-      - if: github.event_name == 'schedule' || github.ref_type == 'tag' # it also checks the files of a release
-        run: make test-long
-      - if: failure()
-        uses: actions/upload-artifact@v4
-        with:
-          name: test-logs
-          path: |
-            .cache/test-logs
-            /tmp/pullonce-farm-*.log
-          include-hidden-files: true
-          if-no-files-found: ignore
+  # The runner group admits only the copy of this workflow on main. Do not add a condition here: the required check
+  # "system / tests" is reported only if the workflow is called.
+  system:
+    uses: pullonce/pullonce/.github/workflows/system.yaml@main

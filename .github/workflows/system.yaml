@@ -1,0 +1,41 @@
+# Runs the system tests on the project's self-hosted runner, because they need root on Debian 12, with Node.js and
+# micromamba. The runner group must admit only this file on main (see docs/releasing.md). A pull request can then call
+# this workflow, but cannot change the condition below.
+name: system
+
+on:
+  workflow_call:
+
+permissions:
+  contents: read
+
+jobs:
+  tests:
+    # The github context describes the caller's event. Accept only commits that a maintainer has queued, merged or
+    # tagged. Without a runner, the job would wait until it expires, so a repository variable enables it.
+    if: >-
+      vars.SYSTEM_TESTS == 'true' && (
+        github.event_name == 'merge_group' ||
+        github.event_name == 'schedule' ||
+        (github.event_name == 'push' && (github.ref == 'refs/heads/main' || startsWith(github.ref, 'refs/tags/v')))
+      )
+    runs-on: [self-hosted, linux, x64]
+    timeout-minutes: ${{ (github.event_name == 'schedule' || github.ref_type == 'tag') && 360 || 90 }}
+    steps:
+      - uses: actions/checkout@v5
+        with: {fetch-depth: 0, persist-credentials: false} # the upgrade test builds the previous release
+      - uses: actions/setup-go@v6
+        with: {go-version: "1.26", check-latest: true, cache: false}
+      - if: github.event_name != 'schedule'
+        run: .ci/run
+      - if: github.event_name == 'schedule' || github.ref_type == 'tag' # it also checks the files of a release
+        run: make test-long
+      - if: failure()
+        uses: actions/upload-artifact@v4
+        with:
+          name: test-logs
+          path: |
+            .cache/test-logs
+            /tmp/pullonce-farm-*.log
+          include-hidden-files: true
+          if-no-files-found: ignore

@@ -1,0 +1,80 @@
+package main
+
+import (
+	"fmt"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strings"
+	"testing"
+
+	"go.yaml.in/yaml/v4"
+)
+
+type workflowJob struct {
+	RunsOn any `yaml:"runs-on"`
+	Needs  any
+	Steps  []struct{ Run string }
+}
+
+func readJobs(t *testing.T, path string) map[string]workflowJob {
+	t.Helper()
+	text, err := os.ReadFile(path)
+	if err != nil {
+		t.Fatal(err)
+	}
+
+	var workflow struct{ Jobs map[string]workflowJob }
+	if err := yaml.Unmarshal(text, &workflow); err != nil {
+		t.Fatal(err)
+	}
+	return workflow.Jobs
+}
+
+// The runner group admits only system.yaml, so a self-hosted job in another workflow would never start.
+func TestWorkflowsHaveOneSelfHostedJob(t *testing.T) {
+	paths, err := filepath.Glob("../../.github/workflows/*")
+	if err != nil {
+		t.Fatal(err)
+	}
+
+	var selfHosted []string
+	for _, path := range paths {
+		for name, job := range readJobs(t, path) {
+			if strings.Contains(fmt.Sprint(job.RunsOn), "self-hosted") {
+				selfHosted = append(selfHosted, filepath.Base(path)+": "+name)
+			}
+		}
+	}
+
+	if got, want := strings.Join(selfHosted, ", "), "system.yaml: tests"; got != want {
+		t.Errorf("self-hosted jobs = %q; want %q", got, want)
+	}
+}
+
+func TestWorkflowsReleaseOnlyTestedCommit(t *testing.T) {
+	head, err := exec.CommandContext(t.Context(), "git", "rev-parse", "HEAD").Output()
+	if err != nil {
+		t.Skipf("requires a git checkout: %v", err)
+	}
+
+	jobs := readJobs(t, "../../.github/workflows/release.yaml")
+	for job, want := range map[string]string{"test": "manual-tests", "build": "test", "publish": "build"} {
+		if got := jobs[job].Needs; got != want {
+			t.Fatalf("job %s needs %v; want %s", job, got, want)
+		}
+	}
+
+	steps := jobs["manual-tests"].Steps
+	for tested, want := range map[string]bool{
+		"":                              false,
+		strings.Repeat("0", 40):         false,
+		strings.TrimSpace(string(head)): true,
+	} {
+		check := exec.CommandContext(t.Context(), "bash", "-ec", steps[len(steps)-1].Run)
+		check.Env = append(os.Environ(), "MANUALLY_TESTED_COMMIT="+tested)
+		if out, err := check.CombinedOutput(); (err == nil) != want {
+			t.Errorf("check with MANUALLY_TESTED_COMMIT=%q: %v: %s; want success = %v", tested, err, out, want)
+		}
+	}
+}
