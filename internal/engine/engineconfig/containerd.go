@@ -207,7 +207,8 @@ func withConfigPath(text, dir string) (edited, hostsDir string, err error) {
 	if len(c.Plugins[c.plugin()].Registry.Mirrors) > 0 {
 		return "", "", errors.New(
 			"containerd does not allow config_path together with registry.mirrors: " +
-				"move those mirrors to hosts.toml files first")
+				"move those mirrors to hosts.toml files first; " +
+				"see /usr/share/doc/pullonce/engines.md#convert-registrymirrors")
 	}
 
 	path, err := c.importThatConfigures(filepath.Dir(dir), c.plugin())

@@ -1,0 +1,40 @@
+package engineconfig
+
+import (
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+
+	"github.com/pullonce/pullonce/test/docpage"
+)
+
+// Setup rejects registry.mirrors with a link to the guide, and accepts the files that the guide converts them to.
+func TestSetupAcceptsConvertedRegistryMirrors(t *testing.T) {
+	const guide = "../../../docs/engines.md"
+	text, err := os.ReadFile(guide)
+	must(t, err)
+	if heading := "### Convert registry.mirrors\n"; !strings.Contains(string(text), heading) {
+		t.Fatalf("%s has no heading %q", guide, heading)
+	}
+
+	page := docpage.Read(t, guide)
+	legacy := page.Take("registry.mirrors")
+	e, config := engineWith(t, "containerd", "config.toml", legacy)
+	_, err = e.Plan(t.Context(), mirror)
+	if link := "engines.md#convert-registrymirrors"; err == nil || !strings.HasSuffix(err.Error(), link) {
+		t.Fatalf("Plan = %v; want an error that links to %s", err, link)
+	}
+
+	converted := page.Take(`[host."https://mirror.example.com"]`)
+	hosts := filepath.Join(e.Dir, "certs.d/docker.io/hosts.toml")
+	must(t, os.MkdirAll(filepath.Dir(hosts), 0o755))
+	must(t, os.WriteFile(hosts, []byte(converted), 0o644))
+	editFile(t, config, legacy[strings.Index(legacy, "\n[plugins"):], "")
+	apply(t, e, mirror)
+
+	const node = "[host.\"http://127.0.0.1:5000\"]\n  capabilities = [\"pull\", \"resolve\"]\n"
+	checkFile(t, hosts, strings.Replace(converted, "[host.", node+"[host.", 1))
+	checkFile(t, config, "version = 2\n\n[plugins.\"io.containerd.grpc.v1.cri\".registry]\n"+
+		"  config_path = \""+e.Dir+"/certs.d\"\n")
+}
