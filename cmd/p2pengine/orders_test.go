@@ -35,7 +35,7 @@ func FuzzOrders(f *testing.F) {
 			synctest.Wait()
 			h.locked(func() { h.orders = orders })
 			h.ordersChanged <- struct{}{}
-			advance(pullTime + p2pengineapi.MaxWait)
+			h.advance(pullTime + p2pengineapi.MaxWait)
 
 			h.mu.Lock()
 			defer h.mu.Unlock()

@@ -86,7 +86,8 @@ func (h *host) setOrders(orders ...p2pengineapi.Order) {
 }
 
 // advance moves virtual time forward by d and waits until all other goroutines are blocked.
-func advance(d time.Duration) {
+func (h *host) advance(d time.Duration) {
+	h.locked(func() {}) // orders the test's earlier reads before the worker's next writes, which sleeping does not
 	time.Sleep(d)
 	synctest.Wait()
 }
@@ -179,13 +180,13 @@ func TestWorkerPullsRequestedImagesOneAtATime(t *testing.T) {
 
 		h.setOrders(p2pengineapi.Order{Image: waiting}, p2pengineapi.Order{Image: first, Pull: true},
 			p2pengineapi.Order{Image: second, Pull: true})
-		advance(pullTime)
+		h.advance(pullTime)
 		want := map[oci.Image]p2pengineapi.ImageState{waiting: {}, first: {Present: true}, second: {}}
 		if !maps.Equal(h.report.Images, want) {
 			t.Errorf("report after the first pull = %v; want %v", h.report.Images, want)
 		}
 
-		advance(3 * pullTime)
+		h.advance(3 * pullTime)
 		if want[second] = (p2pengineapi.ImageState{Present: true}); !maps.Equal(h.report.Images, want) || h.pulls != 2 {
 			t.Errorf("report after %d pulls = %v; want 2 pulls and %v", h.pulls, h.report.Images, want)
 		}
@@ -216,13 +217,13 @@ func TestWorkerReportsAndRetriesFailedPull(t *testing.T) {
 			t.Errorf("reported error = %q; want the engine's error with the secret redacted", got)
 		}
 
-		advance(10 * maxBackoff)
+		h.advance(10 * maxBackoff)
 		if h.pulls < 10 || h.pulls > 14 {
 			t.Errorf("worker attempted %d pulls in %v; want 10 to 14", h.pulls, 10*maxBackoff)
 		}
 
 		h.locked(func() { h.pullErr = nil })
-		advance(2 * maxBackoff)
+		h.advance(2 * maxBackoff)
 		if got := h.report.Images[i]; h.pulling != 1 || got.Error != "" {
 			t.Errorf("after the engine recovered, %d pulls are active and the report is %+v; want 1 pull and no error",
 				h.pulling, got)
@@ -237,15 +238,15 @@ func TestWorkerDoesNotChangeTagsWhileNodeIsDown(t *testing.T) {
 		h.setOrders(p2pengineapi.Order{Image: pinned, Tags: []string{"stable"}})
 
 		h.locked(func() { h.nodeErr = errors.New("down") })
-		advance(p2pengineapi.MaxWait)
+		h.advance(p2pengineapi.MaxWait)
 		h.locked(func() { h.images[stable] = manual })
-		advance(time.Minute)
+		h.advance(time.Minute)
 		if h.images[stable] != manual {
 			t.Error("worker reverted a manual tag change while the node was down; want the tag unchanged")
 		}
 
 		h.locked(func() { h.nodeErr = nil })
-		advance(nodeRetryDelay)
+		h.advance(nodeRetryDelay)
 		if h.images[stable] != pinned {
 			t.Error("worker did not restore the pinned tag after the node recovered")
 		}
@@ -256,7 +257,7 @@ func TestWorkerDoesNotChangeTagsWhileNodeIsDown(t *testing.T) {
 func TestWorkerPollsRarelyWhenIdle(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		h := startHost(t)
-		advance(time.Hour)
+		h.advance(time.Hour)
 		if h.calls > 8*60 {
 			t.Errorf("idle worker called the engine %d times in an hour; want at most 480", h.calls)
 		}
