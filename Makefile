@@ -116,7 +116,7 @@ fuzz: ## run each fuzz test for a limited time; FUZZ_SECONDS=10 PKG=directories
 test-long: export PULLONCE_TEST_LONG = 1
 test-long: export CI ?= true
 test-long: ## run all scenarios, sizes and platforms, and the random days; needs root
-	$(MAKE) -k test-system test random-days cross release-test TEST_FLAGS='-count=1 -timeout 2h'
+	$(MAKE) -k test-system test race-all random-days cross release-test TEST_FLAGS='-count=1 -timeout 2h'
 
 # Build constraints leave out the benchmarks on macOS.
 .PHONY: cross
@@ -152,7 +152,7 @@ fmt: ## format the code and modernize it with go fix
 RACE_PATTERNS := ./transfer $(addprefix ./transfer/,exchange ingest search tracker) ./registryapi ./node ./test/simnet \
 	./internal/catalog ./internal/hosted/... ./internal/rollout ./internal/support/iolock ./internal/support/outbox \
 	$(addprefix ./internal/,auth/... blobstore/... farm/gossip farm/peers farm/trust/... mirror upstream)
-# The farm tests are too slow under the race detector, so test/randomday covers complete nodes instead.
+# The farm tests are slow under the race detector, so make race leaves them to make race-all.
 RACE_PACKAGES = $(filter-out %/farmtest,$(shell $(GO) list $(RACE_PATTERNS)))
 # The Go 1.26 race detector can crash when two timers in a synctest bubble fire concurrently. -cpu 1 avoids this.
 RACE_TEST = $(GO_TEST) -race -cpu 1 -timeout 30m
@@ -163,7 +163,12 @@ race: ## test the packages with shared state, and one random day, under the race
 	$(RACE_TEST) ./ring -run Concurrent
 	$(RACE_TEST) ./test/randomday -seeds 1
 
-# The scale benchmark runs only with ONLY=scale. Each run takes about an hour and 20 GiB of memory.
+# Heavy tests and full sizes would take hours under the race detector.
+.PHONY: race-all
+race-all: ## run all tests of make test, including the farm tests, under the race detector
+	CI= PULLONCE_TEST_LONG= $(RACE_TEST) -count=1 -timeout 2h ./...
+
+# The scale benchmarks run only if ONLY selects them. ONLY=scale takes 40 minutes and 20 GiB of memory for each run.
 .PHONY: bench
 bench: ## run the docs/performance.md benchmarks (about 55 minutes); most need root; RUNS=3 ONLY=names JSON=file
 	@mkdir -p .cache/bench
