@@ -48,7 +48,8 @@ func (x *Exchange) AddChild(q *transferpb.RegisterRequest, otherHolders int) (_ 
 	// Do not scatter to a node with a download limit. It enforces the limit by pacing its requests, so unrequested
 	// pieces would bypass the limit.
 	takesScatters := x.neighbours.isSameZone(n) && q.GetDownloadLimit() == 0
-	isFetchingElsewhere := q.GetList() != nil && q.GetNeighbours() > 0
+	// A delegated node has no piece list yet, but it contacts the neighbours from its redirect as soon as it gets one.
+	isFetchingElsewhere := (q.GetList() != nil || q.GetDelegated()) && q.GetNeighbours() > 0
 	if isFetchingElsewhere && x.fetcher.Bitmap().Full() {
 		takesScatters = false // the node may already be requesting these pieces from other holders
 	}
