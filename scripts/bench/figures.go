@@ -126,7 +126,21 @@ func figures() []figure {
 		{
 			name:       scaleFigure,
 			about:      "up to 1,000 complete nodes pull an image in virtual time; runs only if selected",
-			runTime:    time.Hour,
+			runTime:    40 * time.Minute,
+			onlyByName: true,
+			measure:    measureScale,
+		},
+		{
+			name:       wavesFigure,
+			about:      "up to 128 complete nodes pull an image in ten waves in virtual time; runs only if selected",
+			runTime:    2 * time.Minute,
+			onlyByName: true,
+			measure:    measureScale,
+		},
+		{
+			name:       powerFigure,
+			about:      "5% of up to 128 complete nodes lose power during a pull in virtual time; runs only if selected",
+			runTime:    2 * time.Minute,
 			onlyByName: true,
 			measure:    measureScale,
 		},

@@ -22,42 +22,47 @@ import (
 )
 
 const (
-	scaleFigure  = "scale"
+	scaleFigure = "scale"
+	wavesFigure = "scale-waves"
+	powerFigure = "scale-power"
+
 	scalePackage = "github.com/pullonce/pullonce/test/scale"
 	// scaleMemory is the soft memory limit for one case, in bytes.
 	scaleMemory = 19 * gib
 )
 
-// scaleCases returns the cases of the scale benchmark, in the order of its table.
-func (b *bench) scaleCases() []scale.Case {
-	sizes := []int{32, 128, 512}
-	if b.quick {
-		sizes = []int{10}
+// scaleCases returns the cases of the current benchmark, in the order of its table. It returns nil for a run with
+// -against, whose name has a suffix.
+func (b *bench) scaleCases() (cases []scale.Case) {
+	add := func(scenario scale.Scenario, imageBytes, linkGbit int64, sizes ...int) {
+		if b.quick {
+			sizes = []int{min(sizes[0], 10)}
+		}
+		for _, hosts := range sizes {
+			cases = append(cases,
+				scale.Case{Scenario: scenario, Hosts: hosts, ImageBytes: b.size(imageBytes), LinkGbit: linkGbit})
+		}
 	}
 
-	var cases []scale.Case
-	add := func(scenario scale.Scenario, hosts int, imageBytes, linkGbit int64) {
-		cases = append(cases,
-			scale.Case{Scenario: scenario, Hosts: hosts, ImageBytes: b.size(imageBytes), LinkGbit: linkGbit})
-	}
-	for _, scenario := range []scale.Scenario{scale.Concurrent, scale.Waves, scale.PowerLoss} {
-		for _, hosts := range sizes {
-			add(scenario, hosts, 16*mib, 1)
+	switch b.name {
+	case scaleFigure:
+		add(scale.Concurrent, 16*mib, 1, 32, 128, 512, 1000)
+		if !b.quick {
+			add(scale.Concurrent, 480*mib, 1, 8)
 		}
-		if scenario == scale.Concurrent && !b.quick {
-			add(scenario, 1000, 16*mib, 1)
-		}
+		add(scale.Cached, 480*mib, 25, 2)
+	case wavesFigure:
+		add(scale.Waves, 16*mib, 1, 32, 128)
+	case powerFigure:
+		add(scale.PowerLoss, 16*mib, 1, 32, 128)
 	}
-	if !b.quick {
-		add(scale.Concurrent, 8, 480*mib, 1)
-	}
-	add(scale.Cached, 2, 480*mib, 25)
 	return cases
 }
 
 // measureScale runs each case in a new process, so that a large farm's memory is released before the next case starts.
 func measureScale(ctx context.Context, b *bench, r *result) error {
-	if b.name != scaleFigure {
+	cases := b.scaleCases()
+	if cases == nil {
 		return fmt.Errorf("-against is not supported, because the nodes are compiled into %s", scalePackage)
 	}
 
@@ -67,7 +72,7 @@ func measureScale(ctx context.Context, b *bench, r *result) error {
 		return fmt.Errorf("build %s: %w\n%s", scalePackage, err, out)
 	}
 
-	for _, c := range b.scaleCases() {
+	for _, c := range cases {
 		measured, err := b.runScaleCase(ctx, program, c)
 		if err != nil {
 			return fmt.Errorf("%s: %w", scaleLabel(c), err)
@@ -134,45 +139,68 @@ func scaleLabel(c scale.Case) string {
 	}, scaleSeparator)
 }
 
-const (
-	scaleSeparator = "; "
-	// rowsPerScaleCase is the number of rows that recordScale adds.
-	rowsPerScaleCase = 5
-)
+const scaleSeparator = "; "
+
+// A scaleColumn is a measurement that the table shows after the time.
+type scaleColumn struct {
+	title, what, unit, format string
+	value                     func(scale.Result) float64
+}
+
+func scaleColumns() []scaleColumn {
+	return []scaleColumn{
+		{"Median host's pull", "median pull", "s", "%.2f s", func(r scale.Result) float64 { return r.MedianSeconds }},
+		{
+			"Upstream copies", "upstream download", "copies", "%.2f",
+			func(r scale.Result) float64 { return r.UpstreamCopies },
+		},
+		{
+			"Received per host", "received per host", "copies", "%.2f",
+			func(r scale.Result) float64 { return r.ReceivedCopies },
+		},
+		{
+			"Busiest host's upload", "busiest host's upload", "copies", "%.1f",
+			func(r scale.Result) float64 { return r.MaxSentCopies },
+		},
+	}
+}
 
 func recordScale(r *result, c scale.Case, measured scale.Result) {
 	prefix := scaleLabel(c) + ": "
 	r.add(prefix+"time", "s", measured.Seconds).compare("at the link limit", measured.LimitSeconds)
-	r.add(prefix+"upstream download", "copies", measured.UpstreamCopies)
-	r.add(prefix+"failures", "pulls", float64(measured.FailedPulls))
-	r.add(prefix+"received per host", "copies", measured.ReceivedCopies)
-	r.add(prefix+"busiest host's upload", "copies", measured.MaxSentCopies)
+	for _, column := range scaleColumns() {
+		r.add(prefix+column.what, column.unit, column.value(measured))
+	}
 }
 
-const scaleIntro = "The [`scale` benchmark](#simulated-large-farms) runs complete nodes in virtual time.\n" +
+const scaleIntro = "These [benchmarks](#simulated-large-farms) run complete nodes in virtual time, and no pull failed.\n" +
 	"**The links are simulated, and computing takes no time.** Traffic is given in copies of the image.\n\n"
 
-// scaleGrid returns a table with one line for each case.
+// scaleGrid returns a table with one line for each case. It omits the columns that no case has measured.
 func scaleGrid(rows []*row) (string, error) {
-	lines := [][]string{{
-		"Scenario", "Farm", "Image and links", "Time", "Relative to link limit", "Upstream copies", "Failed pulls",
-		"Received per host", "Busiest host's upload",
-	}}
-	for group := range slices.Chunk(rows, rowsPerScaleCase) {
+	columns := slices.DeleteFunc(scaleColumns(), func(c scaleColumn) bool {
+		return !slices.ContainsFunc(rows, func(w *row) bool { return strings.HasSuffix(w.What, ": "+c.what) })
+	})
+
+	lines := [][]string{{"Scenario", "Farm", "Image and links", "Time", "Relative to link limit"}}
+	for _, c := range columns {
+		lines[0] = append(lines[0], c.title)
+	}
+
+	for group := range slices.Chunk(rows, 1+len(columns)) {
 		label, isTime := strings.CutSuffix(group[0].What, ": time")
-		if !isTime || len(group) != rowsPerScaleCase {
+		if !isTime || len(group) != 1+len(columns) {
 			return "", fmt.Errorf("unrecognized rows in the scale benchmark, starting at %q", group[0].What)
 		}
 
 		seconds := median(group[0].Pullonce)
-		lines = append(lines, append(strings.Split(label, scaleSeparator),
+		cells := append(strings.Split(label, scaleSeparator),
 			bold(fmt.Sprintf("%.2f s", seconds)),
-			fmt.Sprintf("%.1f×", seconds/median(group[0].Compared[0].Samples)),
-			fmt.Sprintf("%.2f", median(group[1].Pullonce)),
-			fmt.Sprintf("%.0f", slices.Max(group[2].Pullonce)), // a median could hide a failure
-			fmt.Sprintf("%.2f", median(group[3].Pullonce)),
-			fmt.Sprintf("%.1f", median(group[4].Pullonce)),
-		))
+			fmt.Sprintf("%.1f×", seconds/median(group[0].Compared[0].Samples)))
+		for i, c := range columns {
+			cells = append(cells, fmt.Sprintf(c.format, median(group[1+i].Pullonce)))
+		}
+		lines = append(lines, cells)
 	}
 	return markdownTable(lines), nil
 }

@@ -13,14 +13,18 @@ import (
 
 func TestScaleMeasuresEachScenario(t *testing.T) {
 	testsize.Heavy(t)
-	b := &bench{options: options{quick: true}, log: t.Output(), workDir: t.TempDir(), name: scaleFigure}
+	b := &bench{options: options{quick: true}, log: t.Output(), workDir: t.TempDir()}
 	r := &result{}
-	if err := measureScale(t.Context(), b, r); err != nil {
-		t.Fatal(err)
+	var cases []scale.Case
+	for _, b.name = range []string{scaleFigure, wavesFigure, powerFigure} {
+		if err := measureScale(t.Context(), b, r); err != nil {
+			t.Fatal(err)
+		}
+		cases = append(cases, b.scaleCases()...)
 	}
 
-	for i, c := range b.scaleCases() {
-		rows := r.Rows[i*rowsPerScaleCase:]
+	for i, c := range cases {
+		rows := r.Rows[i*(1+len(scaleColumns())):]
 		want := func(w *row, low, high float64) {
 			if got := w.Pullonce[0]; got < low || got > high {
 				t.Errorf("%s = %v %s; want between %v and %v", w.What, got, w.Unit, low, high)
@@ -32,13 +36,13 @@ func TestScaleMeasuresEachScenario(t *testing.T) {
 		}
 		switch c.Scenario {
 		case scale.Concurrent, scale.Waves:
-			want(rows[1], 1, 1)
+			want(rows[2], 1, 1)
 		case scale.PowerLoss:
-			want(rows[1], 1.01, 2)
+			want(rows[2], 1.01, 2)
 		case scale.Cached:
-			want(rows[1], 0, 0)
+			want(rows[2], 0, 0)
 		}
-		want(rows[2], 0, 0)
+		want(rows[1], 0.001, rows[0].Pullonce[0])
 		want(rows[3], 1, 1.5)
 		want(rows[4], 0.1, float64(c.Hosts))
 	}
@@ -54,22 +58,22 @@ func TestScaleRunsOnlyIfSelected(t *testing.T) {
 	}
 }
 
-func TestScaleTableShowsMediansAndAnyFailure(t *testing.T) {
+func TestScaleTableShowsMedians(t *testing.T) {
 	c := scale.Case{Scenario: scale.Waves, Hosts: 1000, ImageBytes: 16 * mib, LinkGbit: 1}
 	r := &result{}
-	for i, failed := range []int{0, 0, 2} {
+	for i := range 3 {
 		recordScale(r, c, scale.Result{
 			Seconds:        float64(2 + i),
 			LimitSeconds:   2,
 			UpstreamCopies: 1,
-			FailedPulls:    failed,
+			MedianSeconds:  0.25,
 			ReceivedCopies: 1.02,
 			MaxSentCopies:  4.5,
 		})
 	}
 
 	got, err := scaleGrid(r.Rows)
-	const want = "| Waves of 10% | 1,000 hosts | 16 MiB at 1 Gbit/s | **3.00 s** | 1.5× | 1.00 | 2 | 1.02 | 4.5 |\n"
+	const want = "| Waves of 10% | 1,000 hosts | 16 MiB at 1 Gbit/s | **3.00 s** | 1.5× | 0.25 s | 1.00 | 1.02 | 4.5 |\n"
 	if err != nil || !strings.HasSuffix(got, want) {
 		t.Errorf("scaleGrid() = %q, %v; want the last line to be %q", got, err, want)
 	}

@@ -24,6 +24,7 @@ func sections() []section {
 		{"Pulling and starting a large image", []string{"docker-pull", "first-run"}},
 		{"Failures and overload", []string{"owner-dies", "busy-hosts", "disks-stall"}},
 		{"Scaling with farm size", []string{scaleFigure}},
+		{"Waves and power loss in large farms", []string{wavesFigure, powerFigure}},
 		{"Resource usage", []string{"cpu", "idle", "many-blobs", "puppets"}},
 	}
 }
@@ -43,7 +44,7 @@ func sectionTables(results []*result) (string, error) {
 		case distantFigure:
 			intro = distantIntro
 			table, err = distantGrid(rows)
-		case scaleFigure:
+		case scaleFigure, wavesFigure:
 			intro = scaleIntro
 			table, err = scaleGrid(rows)
 		default:

@@ -4,10 +4,9 @@ import (
 	"context"
 	"encoding/json"
 	"flag"
-	"fmt"
 	"os"
+	"slices"
 	"sync"
-	"sync/atomic"
 	"testing"
 	"time"
 
@@ -16,6 +15,7 @@ import (
 	"github.com/pullonce/pullonce/test/scale"
 	"github.com/pullonce/pullonce/test/simnet"
 	"github.com/pullonce/pullonce/test/testfarm"
+	"github.com/pullonce/pullonce/test/testsize"
 )
 
 var caseJSON = flag.String("case", "", "the scale.Case to measure, as `JSON`")
@@ -24,6 +24,8 @@ const (
 	tag = "1"
 	// settleTime is how long a new farm is left idle, so that the owners have learned which blobs their peers hold.
 	settleTime = 45 * time.Second
+	// wavePause is the time between waves, in which a real deployment would wait for health checks.
+	wavePause = 10 * time.Second
 	// trailingTime is how long traffic is still counted after the last pull, so that late duplicates are included.
 	trailingTime = 2 * time.Second
 )
@@ -37,17 +39,36 @@ func TestMeasure(t *testing.T) {
 	testfarm.NoError(t, json.Unmarshal([]byte(*caseJSON), &c))
 
 	testfarm.TestLarge(t, func(t *testing.T) {
-		testfarm.NoError(t, json.NewEncoder(os.Stdout).Encode(startRollout(t, c).measure()))
+		if result := startRollout(t, c).measure(); !t.Failed() {
+			testfarm.NoError(t, json.NewEncoder(os.Stdout).Encode(result))
+		}
+	})
+}
+
+// If waves follow each other without a pause, the swarm of the first waves is still open, and its root delegates later
+// hosts to children that have the whole blob. These children must not push pieces that the new host also requests from
+// its neighbours.
+func TestWavesWithoutPauseAvoidDuplicatePieces(t *testing.T) {
+	if !testsize.Long() {
+		t.Skip("simulates 64 hosts; run by make test-long")
+	}
+	testfarm.TestLarge(t, func(t *testing.T) {
+		r := startRollout(t, scale.Case{Scenario: scale.Waves, Hosts: 64, ImageBytes: 16 << 20, LinkGbit: 1})
+		r.pause = 0
+
+		if got := r.measure().ReceivedCopies; got > 1.1 {
+			t.Errorf("the hosts received %.2f copies of the image; want at most 1.1", got)
+		}
 	})
 }
 
 // A rollout is a farm whose upstream serves the image of a scale.Case.
 type rollout struct {
 	scale.Case
-	t      *testing.T
-	farm   *testfarm.Farm
-	image  *images.Image
-	failed atomic.Int64 // number of failed pulls
+	t     *testing.T
+	farm  *testfarm.Farm
+	image *images.Image
+	pause time.Duration // between waves
 }
 
 func startRollout(t *testing.T, c scale.Case) *rollout {
@@ -76,7 +97,7 @@ func startRollout(t *testing.T, c scale.Case) *rollout {
 	}
 
 	time.Sleep(settleTime)
-	return &rollout{Case: c, t: t, farm: f, image: image}
+	return &rollout{Case: c, t: t, farm: f, image: image, pause: wavePause}
 }
 
 func (r *rollout) measure() scale.Result {
@@ -97,12 +118,13 @@ func (r *rollout) measure() scale.Result {
 	}
 
 	before := r.traffic(pullers)
-	took := make(chan time.Duration)
-	go func() { took <- r.pullInWaves(pullers, waves) }()
+	var total, median time.Duration
+	var pulling sync.WaitGroup
+	pulling.Go(func() { total, median = r.pullInWaves(pullers, waves) })
 	if len(victims) > 0 {
 		r.cutPowerDuringPull(victims)
 	}
-	seconds := (<-took).Seconds()
+	pulling.Wait()
 	time.Sleep(trailingTime)
 	after := r.traffic(pullers)
 
@@ -116,31 +138,40 @@ func (r *rollout) measure() scale.Result {
 
 	copies := func(bytes int64) float64 { return float64(bytes) / float64(size) }
 	return scale.Result{
-		Seconds:        seconds,
+		Seconds:        total.Seconds(),
+		MedianSeconds:  median.Seconds(),
 		LimitSeconds:   float64(waves) * testfarm.TimeFor(size, r.LinkGbit*testfarm.Gbit).Seconds(),
 		UpstreamCopies: copies(after.upstream - before.upstream),
-		FailedPulls:    int(r.failed.Load()),
 		ReceivedCopies: copies(after.received-before.received) / float64(len(pullers)),
 		MaxSentCopies:  copies(maxSent),
 	}
 }
 
-// pullInWaves pulls the image on each of the nodes, and returns the total time.
-func (r *rollout) pullInWaves(nodes []*testfarm.Node, waves int) time.Duration {
-	start := time.Now()
+// pullInWaves pulls the image on each of the nodes. It returns the total duration of the waves, and the median duration
+// of a pull.
+func (r *rollout) pullInWaves(nodes []*testfarm.Node, waves int) (total, median time.Duration) {
+	took := make([]time.Duration, len(nodes))
 	for i := range waves {
+		if i > 0 {
+			time.Sleep(r.pause)
+		}
+
+		start := time.Now()
 		var wave sync.WaitGroup
-		for _, n := range nodes[i*len(nodes)/waves : (i+1)*len(nodes)/waves] {
+		for at := i * len(nodes) / waves; at < (i+1)*len(nodes)/waves; at++ {
 			wave.Go(func() {
-				if err := testfarm.PullImageOnce(r.t.Context(), n, testfarm.AppRepo, tag); err != nil {
-					r.failed.Add(1)
-					_, _ = fmt.Fprintln(os.Stderr, "pull failed:", err)
+				if err := testfarm.PullImageOnce(r.t.Context(), nodes[at], testfarm.AppRepo, tag); err != nil {
+					r.t.Errorf("pull on %s: %v", nodes[at].Name(), err)
 				}
+				took[at] = time.Since(start)
 			})
 		}
 		wave.Wait()
+		total += time.Since(start)
 	}
-	return time.Since(start)
+
+	slices.Sort(took)
+	return total, took[len(took)/2]
 }
 
 // chooseVictims returns 5% of the nodes, rounded up: the largest layer's owner, and the agents that were added last.
@@ -163,7 +194,7 @@ func (r *rollout) cutPowerDuringPull(victims []*testfarm.Node) {
 	}
 
 	largest := r.image.Layers[0]
-	for testfarm.UpstreamBytes(r.farm, largest.Digest) < largest.Size/2 && r.failed.Load() == 0 {
+	for testfarm.UpstreamBytes(r.farm, largest.Digest) < largest.Size/2 && !r.t.Failed() {
 		time.Sleep(time.Millisecond)
 	}
 	r.farm.CutPower(victims...)
