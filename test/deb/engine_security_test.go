@@ -144,6 +144,7 @@ func TestSetupKeepsExistingMirrorAsFallback(t *testing.T) {
 	e.addUntrusted(t, "mirror.corp", hub.Config{AuthOff: true, TLS: e.impostor.untrusted})
 	h.write("/etc/docker/daemon.json",
 		`{"registry-mirrors": ["https://mirror.corp"], "insecure-registries": ["mirror.corp"]}`)
+	h.run(dockerRestart) // Docker may have cached /etc/hosts before the mirror was added
 
 	h.run("systemctl stop p2pd && p2pctl setup docker --mirror 127.0.0.1:5000 --upstreams docker.io")
 	e.checkRejectsImpostor(t)
@@ -287,7 +288,11 @@ func (e *attackedEngine) checkProxyKeepsPinsAndBlocks(t *testing.T) {
 		}
 
 		h.mustPrint("docker pull "+pinned.name, pinned.Digest.String())
-		h.mustPrint("! docker pull "+blocked.name, "vulnerable")
+		out = h.run("! docker pull " + blocked.name + " 2>&1")
+		// With the containerd store, Docker 26 reports only the status of its HEAD request.
+		if !strings.Contains(out, "vulnerable") && !strings.Contains(out, "403 Forbidden") {
+			t.Errorf("pull of a blocked image printed %q; want the node to deny it", out)
+		}
 		e.impostor.switchTo(attack{})
 	}
 }
