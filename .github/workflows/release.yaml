@@ -7,27 +7,7 @@ on:
 permissions: {}
 
 jobs:
-  # Without a self-hosted runner, ci.yaml skips the system tests, so a maintainer must have run them.
-  manual-tests:
-    runs-on: ubuntu-24.04
-    permissions:
-      contents: read
-    steps:
-      - uses: actions/checkout@v5
-        with: {persist-credentials: false}
-      - name: Check that the system tests are enabled or were run manually
-        if: vars.SYSTEM_TESTS != 'true'
-        env:
-          MANUALLY_TESTED_COMMIT: ${{ vars.MANUALLY_TESTED_COMMIT }}
-        run: |
-          commit=$(git rev-parse HEAD)
-          if [[ $MANUALLY_TESTED_COMMIT != "$commit" ]]; then
-            echo "::error::run the system tests, then set MANUALLY_TESTED_COMMIT to $commit; see docs/releasing.md"
-            exit 1
-          fi
-
   test:
-    needs: manual-tests
     uses: ./.github/workflows/ci.yaml
     permissions:
       contents: read
@@ -41,6 +21,18 @@ jobs:
     steps:
       - uses: actions/checkout@v5
         with: {fetch-depth: 0, persist-credentials: false}
+      # Without a self-hosted runner, ci.yaml skips the system tests, so a maintainer must have run them. This check is
+      # not a separate job, because a rerun would keep that job's result even if the variables have changed.
+      - name: Check that the system tests are enabled or were run manually
+        if: vars.SYSTEM_TESTS != 'true'
+        env:
+          MANUALLY_TESTED_COMMIT: ${{ vars.MANUALLY_TESTED_COMMIT }}
+        run: |
+          commit=$(git rev-parse HEAD)
+          if [[ $MANUALLY_TESTED_COMMIT != "$commit" ]]; then
+            echo "::error::run the system tests, then set MANUALLY_TESTED_COMMIT to $commit; see docs/releasing.md"
+            exit 1
+          fi
       - uses: actions/setup-go@v6
         with: {go-version: "1.26", check-latest: true, cache: false}
       - name: Check that the chart installs the image of this repository

@@ -22,6 +22,10 @@ jobs:
     runs-on: [self-hosted, linux, x64]
     timeout-minutes: ${{ (github.event_name == 'schedule' || github.ref_type == 'tag') && 360 || 90 }}
     steps:
+      # Expressions ignore case, so the condition above also accepts an unprotected branch named "Main".
+      - name: Check the branch or tag
+        if: github.event_name == 'push'
+        run: '[[ $GITHUB_REF == refs/heads/main || $GITHUB_REF == refs/tags/v* ]]'
       - uses: actions/checkout@v5
         with: {fetch-depth: 0, persist-credentials: false} # the upgrade test builds the previous release
       - uses: actions/setup-go@v6

@@ -59,22 +59,39 @@ func TestWorkflowsReleaseOnlyTestedCommit(t *testing.T) {
 	}
 
 	jobs := readJobs(t, "../../.github/workflows/release.yaml")
-	for job, want := range map[string]string{"test": "manual-tests", "build": "test", "publish": "build"} {
+	for job, want := range map[string]string{"build": "test", "publish": "build"} {
 		if got := jobs[job].Needs; got != want {
 			t.Fatalf("job %s needs %v; want %s", job, got, want)
 		}
 	}
 
-	steps := jobs["manual-tests"].Steps
+	script := jobs["build"].Steps[1].Run // the step after the checkout
 	for tested, want := range map[string]bool{
 		"":                              false,
 		strings.Repeat("0", 40):         false,
 		strings.TrimSpace(string(head)): true,
 	} {
-		check := exec.CommandContext(t.Context(), "bash", "-ec", steps[len(steps)-1].Run)
+		check := exec.CommandContext(t.Context(), "bash", "-ec", script)
 		check.Env = append(os.Environ(), "MANUALLY_TESTED_COMMIT="+tested)
 		if out, err := check.CombinedOutput(); (err == nil) != want {
 			t.Errorf("check with MANUALLY_TESTED_COMMIT=%q: %v: %s; want success = %v", tested, err, out, want)
+		}
+	}
+}
+
+// Only main and the release tags are protected, and names that differ in case are different branches and tags.
+func TestWorkflowsRunOnlyProtectedRefsAsRoot(t *testing.T) {
+	script := readJobs(t, "../../.github/workflows/system.yaml")["tests"].Steps[0].Run
+	for ref, want := range map[string]bool{
+		"refs/heads/main":  true,
+		"refs/tags/v1.2.0": true,
+		"refs/heads/Main":  false,
+		"refs/tags/V1":     false,
+	} {
+		check := exec.CommandContext(t.Context(), "bash", "-ec", script)
+		check.Env = append(os.Environ(), "GITHUB_REF="+ref)
+		if err := check.Run(); (err == nil) != want {
+			t.Errorf("check for %s: %v; want success = %v", ref, err, want)
 		}
 	}
 }
