@@ -165,7 +165,7 @@ race: ## test the packages with shared state, and one random day, under the race
 
 # Heavy tests and full sizes would take hours under the race detector.
 .PHONY: race-all
-race-all: ## run all tests of make test, including the farm tests, under the race detector
+race-all: ## test all packages under the race detector, including the farm tests that are not heavy
 	CI= PULLONCE_TEST_LONG= $(RACE_TEST) -count=1 -timeout 2h ./...
 
 # The scale benchmarks run only if ONLY selects them. ONLY=scale takes 40 minutes and 20 GiB of memory for each run.

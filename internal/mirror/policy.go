@@ -73,8 +73,9 @@ func (emptyPolicy) HasImports(context.Context, oci.Repository, bool) bool { retu
 //     never for a request with a grant (auth.Caller.Granted). Such a request is subject only to the checks above.
 //   - Background work checks a layer before prefetching it, and a manifest before reporting its pull to the upstream.
 //
-// Nothing else is checked. In particular, Tags, Referrers, Document, UnpackedLayer, StoreUnpackedLayer, Images.Size
-// and Images.HeldManifest ignore blocks, as does the transfer of pieces between nodes.
+// The Mirror checks nothing else. In particular, Tags, Referrers, Document, UnpackedLayer, StoreUnpackedLayer,
+// Images.Size and Images.HeldManifest ignore blocks, as does the transfer of pieces between nodes. Package faststart
+// therefore checks the image's digest itself before it sends an unpacked layer, also for a request with a grant.
 func (m *Mirror) CheckBlocked(repo oci.Repository, d oci.Digest) error {
 	return m.policy.CheckBlocked(repo, d)
 }
