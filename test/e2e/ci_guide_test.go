@@ -38,6 +38,7 @@ func TestCIGuideExamplesWork(t *testing.T) {
 	c.page.Take("registry-mirrors")    // the rootless Docker example is untested
 	c.page.Take("kind create cluster") // the kind example is untested
 	c.page.Take("mirrorService")       // test/kube runs this example
+	c.page.Take("ufw allow")           // test/deb runs this example
 
 	c.run("p2pctl setup docker --containers --dry-run", `^\+registry.container_port`, `^\+.*"registry-mirrors"`)
 	c.run(c.page.Take("setup docker --containers"), "^3 files changed")
