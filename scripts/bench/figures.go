@@ -139,7 +139,7 @@ func figures() []figure {
 		},
 		{
 			name:       powerFigure,
-			about:      "5% of up to 128 complete nodes lose power during a pull in virtual time; runs only if selected",
+			about:      "5% of up to 128 complete nodes lose power in virtual time; runs only if selected",
 			runTime:    2 * time.Minute,
 			onlyByName: true,
 			measure:    measureScale,

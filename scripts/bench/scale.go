@@ -173,7 +173,8 @@ func recordScale(r *result, c scale.Case, measured scale.Result) {
 	}
 }
 
-const scaleIntro = "These [benchmarks](#simulated-large-farms) run complete nodes in virtual time, and no pull failed.\n" +
+const scaleIntro = "These [benchmarks](#simulated-large-farms) run complete nodes in virtual time, " +
+	"and no pull failed.\n" +
 	"**The links are simulated, and computing takes no time.** Traffic is given in copies of the image.\n\n"
 
 // scaleGrid returns a table with one line for each case. It omits the columns that no case has measured.

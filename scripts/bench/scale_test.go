@@ -73,7 +73,8 @@ func TestScaleTableShowsMedians(t *testing.T) {
 	}
 
 	got, err := scaleGrid(r.Rows)
-	const want = "| Waves of 10% | 1,000 hosts | 16 MiB at 1 Gbit/s | **3.00 s** | 1.5× | 0.25 s | 1.00 | 1.02 | 4.5 |\n"
+	const want = "| Waves of 10% | 1,000 hosts | 16 MiB at 1 Gbit/s | " +
+		"**3.00 s** | 1.5× | 0.25 s | 1.00 | 1.02 | 4.5 |\n"
 	if err != nil || !strings.HasSuffix(got, want) {
 		t.Errorf("scaleGrid() = %q, %v; want the last line to be %q", got, err, want)
 	}

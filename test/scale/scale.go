@@ -12,8 +12,8 @@ type Scenario string
 const (
 	// Concurrent makes all hosts pull a new image at the same time.
 	Concurrent Scenario = "concurrent"
-	// Waves makes the hosts pull a new image in ten waves of equal size. Each wave starts ten seconds after the previous
-	// wave has finished.
+	// Waves makes the hosts pull a new image in ten waves of equal size. Each wave starts ten seconds after the
+	// previous wave has finished.
 	Waves Scenario = "waves"
 	// PowerLoss is like Concurrent, but 5% of the hosts lose power when the upstream has sent half of the largest
 	// layer. These hosts include that layer's owner, and are excluded from the Result.

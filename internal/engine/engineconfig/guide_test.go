@@ -30,7 +30,7 @@ func TestSetupAcceptsConvertedRegistryMirrors(t *testing.T) {
 	hosts := filepath.Join(e.Dir, "certs.d/docker.io/hosts.toml")
 	must(t, os.MkdirAll(filepath.Dir(hosts), 0o755))
 	must(t, os.WriteFile(hosts, []byte(converted), 0o644))
-	editFile(t, config, legacy[strings.Index(legacy, "\n[plugins"):], "")
+	editFile(t, config, strings.TrimPrefix(legacy, "version = 2\n"), "")
 	apply(t, e, mirror)
 
 	const node = "[host.\"http://127.0.0.1:5000\"]\n  capabilities = [\"pull\", \"resolve\"]\n"

@@ -22,7 +22,8 @@ func MergeRoutes(routes []Route, listed []string) []Route {
 // The name function returns a pointer to the field that holds the registry's name.
 func MergeBuiltin[T comparable](results []T, listed []string, name func(*T) *string) (merged []T) {
 	builtin := append(oci.BuiltinUpstreams(), oci.DockerHubHost) // best-known registries first
-	builtin = slices.DeleteFunc(builtin, func(r string) bool { return r != oci.DockerHub && slices.Contains(listed, r) })
+	isAdded := func(registry string) bool { return registry != oci.DockerHub && slices.Contains(listed, registry) }
+	builtin = slices.DeleteFunc(builtin, isAdded)
 
 	names := map[T][]string{} // by result without its name
 	for _, r := range results {
