@@ -9,6 +9,7 @@ import (
 	"os"
 	"path/filepath"
 	"strings"
+	"sync"
 	"testing"
 	"time"
 
@@ -146,26 +147,41 @@ func testContainerRules(t *testing.T, h *host) {
 }
 
 // The hosts are set up as on Vagrant: each has the same address on a NAT interface with the default route, and resolves
-// its own name to 127.0.1.1. The server therefore advertises the NAT address until it has a member.
+// its own name to 127.0.1.1. The server therefore advertises the NAT address until it has a member. The second agent
+// joins while the server changes its address.
 func TestAgentJoinsServerWithTwoNetworks(t *testing.T) {
 	systemtest.OnlyLong(t, "TestCheckSeedsTriesNextPeerAddress covers the join reply")
 	t.Parallel()
-	hosts := newHosts(t, "h0", "h1")
-	server, agent := hosts[0], hosts[1]
+	hosts := newHosts(t, "h0", "h1", "h2")
+	server, agents := hosts[0], hosts[1:]
 	for _, h := range hosts {
 		check(t, h.IP(h.ctx, "link add nat0 up type veth peer name nat1", "link set nat1 up",
 			"addr add 10.0.2.15/24 dev nat0", "route replace default via 10.0.2.2"))
 		h.run("echo 127.0.1.1 " + h.Name() + " >>/etc/hosts && apt-get install -y /packages/pullonce_1_*.deb")
 	}
-	agent.run(fmt.Sprintf("echo %s h0 >>/etc/hosts", server.Addr()))
 
 	server.run(inHome("p2pctl init --dir ."))
 	server.mustExit(0, "p2pctl join h0 --server --expect 1 --token-file server.token", "the only server")
 	server.mustPrint("p2pctl node ls", "10.0.2.15:5947")
 
-	agent.write("/root/agent.token", server.run("cat /root/agent.token"))
-	agent.mustExit(0, "p2pctl join h0 --token-file agent.token", "2 members. ")
+	for _, agent := range agents {
+		agent.run(fmt.Sprintf("echo %s h0 >>/etc/hosts", server.Addr()))
+		agent.write("/root/agent.token", server.run("cat /root/agent.token"))
+	}
+
+	var joins sync.WaitGroup
+	defer joins.Wait()
+	join := func(agent *host) {
+		if _, err := agent.machine.Run(agent.ctx, inHome("p2pctl join h0 --token-file agent.token")); err != nil {
+			t.Error(err)
+		}
+	}
+	joins.Go(func() { join(agents[0]) })
+	server.until(agents[0].Addr().String(), "p2pctl node ls || true")
+	join(agents[1])
+
 	for _, h := range hosts {
-		h.until(server.Addr().String()+":5947", "p2pctl status")
+		h.until("farm: 3 members", "p2pctl status")
+		h.mustPrint("p2pctl node ls", server.Addr().String()+":5947")
 	}
 }
