@@ -50,7 +50,9 @@ type engineCase struct {
 	farm []string
 	// needsRestart indicates that Docker must be restarted before image builds use a newly configured mirror.
 	needsRestart bool
-	inCI         bool
+	// omitsReason indicates that the engine reports only the status code when the node denies a pull.
+	omitsReason bool
+	inCI        bool
 }
 
 // Running p2pctl setup must not weaken a container engine's TLS verification or change the images that it pulls (P16).
@@ -63,7 +65,7 @@ func TestSetupPreservesEngineSecurity(t *testing.T) {
 	for _, c := range []engineCase{
 		{name: "docker29", engine: "docker", install: withStore(docker29, true), farm: all, inCI: true},
 		{name: "docker29-classic", engine: "docker", install: withStore(docker29, false), farm: onlyHub, inCI: true},
-		{name: "docker26", engine: "docker", install: withStore(docker26, true), farm: onlyHub},
+		{name: "docker26", engine: "docker", install: withStore(docker26, true), farm: onlyHub, omitsReason: true},
 		{name: "docker26-classic", engine: "docker", install: withStore(docker26, false), farm: onlyHub},
 		{name: "docker20", engine: "docker", install: withStore(docker20, false), farm: onlyHub, needsRestart: true},
 		{name: "containerd1.7", engine: "containerd", install: docker26 + runCRI, farm: all},
@@ -90,7 +92,7 @@ func TestSetupPreservesEngineSecurity(t *testing.T) {
 				e.checkProxyIntercepts(t)
 				e.host.run("! grep " + hubAlias + " /etc/p2pd-proxy/proxy.json") // the entry for docker.io covers it
 				e.checkState(t, "proxy", "true", all)
-				e.checkProxyKeepsPinsAndBlocks(t)
+				e.checkProxyKeepsPinsAndBlocks(t, c.omitsReason)
 				e.checkState(t, "proxy and node stopped", "systemctl stop p2pd", nil)
 				e.host.run("systemctl reset-failed docker; " + proxyOn + " --undo")
 			}
@@ -268,7 +270,7 @@ func (e *attackedEngine) checkProxyIntercepts(t *testing.T) {
 
 // checkProxyKeepsPinsAndBlocks checks that a forged certificate does not make the proxy connect Docker directly to the
 // registry. An attacker could let those connections through, and Docker would then ignore pins and blocks.
-func (e *attackedEngine) checkProxyKeepsPinsAndBlocks(t *testing.T) {
+func (e *attackedEngine) checkProxyKeepsPinsAndBlocks(t *testing.T, omitsReason bool) {
 	h := e.host
 	h.run("mkdir -p /etc/docker/certs.d/ghcr.io") // setup has created this directory for Docker Hub
 
@@ -289,8 +291,8 @@ func (e *attackedEngine) checkProxyKeepsPinsAndBlocks(t *testing.T) {
 
 		h.mustPrint("docker pull "+pinned.name, pinned.Digest.String())
 		out = h.run("! docker pull " + blocked.name + " 2>&1")
-		// With the containerd store, Docker 26 reports only the status of its HEAD request.
-		if !strings.Contains(out, "vulnerable") && !strings.Contains(out, "403 Forbidden") {
+		showsOnlyStatus := omitsReason && strings.Contains(out, "403 Forbidden")
+		if !strings.Contains(out, "vulnerable") && !showsOnlyStatus {
 			t.Errorf("pull of a blocked image printed %q; want the node to deny it", out)
 		}
 		e.impostor.switchTo(attack{})
