@@ -168,7 +168,7 @@ race: ## test the packages with shared state, and one random day, under the race
 race-all: ## test all packages under the race detector, including the farm tests that are not heavy
 	CI= PULLONCE_TEST_LONG= $(RACE_TEST) -count=1 -timeout 2h ./...
 
-# The scale benchmarks run only if ONLY selects them. ONLY=scale takes 40 minutes and 20 GiB of memory for each run.
+# The scale benchmarks run only if ONLY selects them. ONLY=scale needs up to an hour and 20 GiB for each run.
 .PHONY: bench
 bench: ## run the docs/performance.md benchmarks (about 55 minutes); most need root; RUNS=3 ONLY=names JSON=file
 	@mkdir -p .cache/bench

@@ -126,7 +126,7 @@ func figures() []figure {
 		{
 			name:       scaleFigure,
 			about:      "up to 1,000 complete nodes pull an image in virtual time; runs only if selected",
-			runTime:    40 * time.Minute,
+			runTime:    time.Hour,
 			onlyByName: true,
 			measure:    measureScale,
 		},
