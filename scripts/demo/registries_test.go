@@ -16,6 +16,7 @@ import (
 // With -hub, the demo pulls from the registry in the image name. Each case runs in an isolated network in which only
 // that registry's name resolves, to a mock registry.
 func TestSystemDemoPullsFromBuiltinRegistry(t *testing.T) {
+	systemtest.OnlyLong(t, "TestSystemDemoDownloadsImageOnce runs the demo without -hub")
 	for _, c := range []struct {
 		registry, repository string
 		names                netfarm.HubNames

@@ -186,6 +186,7 @@ func checkRollingRestart(t *testing.T, service string, hosts []*host) {
 }
 
 func TestAnsibleRolePassesLint(t *testing.T) {
+	systemtest.OnlyLong(t, "TestAnsibleManagesFarmFromInstallToRemoval runs the role")
 	tools := requireAnsible(t)
 	dir := t.TempDir() // ansible-lint writes a cache into the project
 	check(t, os.CopyFS(dir, os.DirFS(playbooks)))
@@ -261,11 +262,6 @@ func TestAnsibleManagesFarmFromInstallToRemoval(t *testing.T) {
 			mustHaveSentOnce(t)
 			a.mustPrint("cat /etc/p2pd/p2pd.yaml", "max_size: 50GiB", "tag_ttl: 5m")
 		}},
-		{"install is idempotent", func(t *testing.T) {
-			if out := control.run(t, install); strings.Count(out, " changed=0 ") != len(hosts) {
-				t.Errorf("second install made changes; want changed=0 for all hosts:\n%s", out)
-			}
-		}},
 	})
 
 	if !testsize.Long() {
@@ -273,6 +269,11 @@ func TestAnsibleManagesFarmFromInstallToRemoval(t *testing.T) {
 	}
 
 	runSteps(t, hosts, []step{
+		{"install is idempotent", func(t *testing.T) {
+			if out := control.run(t, install); strings.Count(out, " changed=0 ") != len(hosts) {
+				t.Errorf("second install made changes; want changed=0 for all hosts:\n%s", out)
+			}
+		}},
 		{"variables enable optional features", func(t *testing.T) {
 			a.run("! systemctl is-active p2pengine")
 			c.run(startContainerd)

@@ -6,11 +6,14 @@ import (
 	"context"
 	"testing"
 	"time"
+
+	"github.com/pullonce/pullonce/test/systemtest"
 )
 
 // Machine.Run must return when its script exits, even if the script was paused and resumed. This happens during a
 // reboot, when systemd sends SIGSTOP and SIGCONT to all processes.
 func TestMachineRunSurvivesSIGSTOP(t *testing.T) {
+	systemtest.OnlyLong(t, "the other tests in this package also use Machine.Run")
 	t.Parallel()
 	h := newHosts(t, "machine")[0]
 
