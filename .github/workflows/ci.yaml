@@ -51,7 +51,7 @@ jobs:
           path: /tmp/pullonce-farm-*.log
           if-no-files-found: ignore
 
-  # Run the README's Compose demo on the runner's Docker Engine, so that pull requests are tested with a real engine.
+  # Run the Compose demo on the runner's Docker Engine, so that pull requests are tested with a real engine.
   compose:
     if: github.event_name != 'schedule'
     runs-on: ubuntu-24.04
