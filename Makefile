@@ -1,5 +1,5 @@
-# `make` builds the binaries, `make demo` runs a demo farm, and `make test` runs the tests. Every change must pass
-# `.ci/run`.
+# `make` builds the binaries, `make demo` runs a demo farm, and `make test` runs the tests. `make help` lists all
+# targets. Every change must pass `.ci/run`.
 
 GO      ?= go
 BIN     := bin
@@ -14,6 +14,10 @@ GOLANGCI := $(GO) tool -modfile=tools/golangci-lint/go.mod golangci-lint
 .PHONY: build
 build: ## build p2pd, p2pctl and p2pengine into bin/
 	$(GO) build -ldflags '$(LDFLAGS)' -o $(BIN)/ ./cmd/p2pd ./cmd/p2pctl ./cmd/p2pengine
+
+.PHONY: help
+help: ## list the targets
+	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "%-22s %s\n", $$1, $$2 }' Makefile
 
 # The third commit after v1.2.0 gets version 1.2.0+3.gabcdef, and a release candidate gets 1.2.0~rc1. If there are no
 # tags, the base version is 0. Outside a Git checkout, the Helm chart's version is used with the suffix ~devel, so that
@@ -58,15 +62,6 @@ TEST_FLAGS = -timeout 30m
 test: ## run the tests that need only Go; the same as go test ./...; CI=true adds the heavy farm tests
 	$(GO_TEST) $(TEST_FLAGS) ./...
 	@[ "$$CI" = true ] || [ "$$PULLONCE_TEST_LONG" = 1 ] || echo 'The heavy farm tests were skipped. To run them too: CI=true make test'
-
-# Linking takes much of the time, so also leave out the packages in which -short skips most tests.
-SLOW_PACKAGES := ./test/... ./scripts/... ./ring \
-	$(addprefix ./internal/,blobstore catalog engine/dockerproxy farm/gossip farm/peers hosted/...)
-QUICK_PACKAGES = $(filter-out %/farmtest $(shell $(GO) list $(SLOW_PACKAGES)),$(shell $(GO) list ./...))
-
-.PHONY: test-quick
-test-quick: ## run the unit tests of all but the slowest packages, for use between edits
-	@$(GO_TEST) -short $(TEST_FLAGS) $(QUICK_PACKAGES)
 
 # These packages contain only system tests. go test starts them in this order, so list the slowest first.
 SYSTEM_PACKAGES := ./test/deb ./test/e2e ./test/kube ./test/fleet ./test/faststart ./test/compose ./test/netfarm
@@ -146,7 +141,9 @@ lint: ## check format, linters and generated code; the first run builds the tool
 	$(GOLANGCI) run ./...
 	$(BUF) lint
 	@# The wire format, and all stable user-facing interfaces, must stay compatible with the last release.
-	@if base=$$(git describe --tags --abbrev=0 --match 'v[0-9]*' 2>/dev/null); then echo "compatibility with $$base" && \
+	@# Prereleases, such as v1.2.0-rc1, promise nothing.
+	@if base=$$(git describe --tags --abbrev=0 --match 'v[0-9]*' --exclude '*-*' 2>/dev/null); then \
+		echo "compatibility with $$base" && \
 		git archive --format=tar $$base proto | $(BUF) breaking --against '-#format=tar' && \
 		./scripts/check-compatibility.sh $$base; fi
 	@# Ignore the protoc version line.
