@@ -38,6 +38,24 @@ func TestOpenSucceedsAfterClose(t *testing.T) {
 }
 
 // truncateIndex returns a function that truncates the index file to the given percentage of its size.
+func TestOpenRestoresCacheSize(t *testing.T) {
+	dir := t.TempDir()
+	s := openDir(t, dir, nil)
+	for i, origin := range []blobstore.Origin{{Repository: nginx}, {Repository: nginx}, pushed} {
+		data := blobstoretest.Data(uint64(i), 1000<<i)
+		if err := s.Put(t.Context(), blobstoretest.Digest(data), data, origin); err != nil {
+			t.Fatal(err)
+		}
+	}
+	if err := s.Close(); err != nil {
+		t.Fatal(err)
+	}
+
+	if u := openDir(t, dir, nil).Usage(); u.Blobs != 3 || u.Bytes != 7000 || u.HostedBytes != 4000 {
+		t.Errorf("Usage after a restart = %+v; want 3 blobs with 7000 bytes, of which 4000 are hosted", u)
+	}
+}
+
 func truncateIndex(percent int64) func(*testing.T, string) {
 	return func(t *testing.T, index string) {
 		info, err := os.Stat(index)

@@ -268,15 +268,20 @@ func TestUploadLimitsParallelAppends(t *testing.T) {
 }
 
 func TestUploadEnforcesSizeAndCountLimits(t *testing.T) {
-	s := openStore(t, func(c *blobstore.Config) { c.MaxBlobSize = 600_000 })
+	dir := t.TempDir()
+	s := openDir(t, dir, func(c *blobstore.Config) { c.MaxBlobSize = 600_000 })
 	data := blobstoretest.Data(6, 600_001)
 	u := startUpload(t, s)
 	appendAll(t, u, data[:100_000])
 
-	n, err := u.Append(t.Context(), bytes.NewReader(data[100_000:]))
-	if !errors.Is(err, oci.ErrTooLarge) || n != 500_000 {
-		t.Errorf("Append beyond the limit = %d, %v; want 500000, ErrTooLarge", n, err)
+	_, err := u.Append(t.Context(), bytes.NewReader(data[100_000:]))
+	if !errors.Is(err, oci.ErrTooLarge) {
+		t.Errorf("Append beyond the limit = %v; want ErrTooLarge", err)
 	}
+	wantNoUploads(t, s, dir)
+
+	u = startUpload(t, s)
+	appendAll(t, u, data[:600_000])
 	if err := u.Commit(t.Context(), blobstoretest.Digest(data[:600_000]), pushed); err != nil {
 		t.Errorf("Commit of exactly MaxBlobSize bytes = %v; want nil", err)
 	}
@@ -299,10 +304,10 @@ func TestUploadResumesAfterDiskError(t *testing.T) {
 		ops string
 		err error
 	}{
-		"write fails":  {"write", syscall.ENOSPC},
+		"write fails":  {"write", syscall.EIO},
 		"sync fails":   {"sync", syscall.EIO},
-		"rename fails": {"rename", syscall.ENOSPC},
-		"create fails": {"create", syscall.ENOSPC},
+		"rename fails": {"rename", syscall.EIO},
+		"create fails": {"create", syscall.EIO},
 	} {
 		t.Run(name, func(t *testing.T) {
 			bad := &fault{err: tc.err, ops: tc.ops, path: "uploads"}

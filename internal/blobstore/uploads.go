@@ -32,9 +32,10 @@ func (s *Store) StartUpload(repo oci.Repository, algorithm string) (*Upload, err
 	return s.openUpload(func() (*upload.Upload, error) { return s.uploads.Start(repo, algorithm) })
 }
 
-// CheckHostedSpace returns ErrNotStored if there is no room for hosted data, even after evicting cached blobs.
+// CheckHostedSpace returns ErrNotStored if there is no room for hosted data, even after evicting cached blobs and
+// deleting idle uploads.
 func (s *Store) CheckHostedSpace() error {
-	release, err := s.space.ReserveHosted(1)
+	release, err := s.uploads.Reserve(1)
 	release()
 	if err != nil {
 		return fmt.Errorf("%w: %w", ErrNotStored, err)

@@ -26,7 +26,7 @@ type Upload interface {
 	// Offset returns the number of bytes received.
 	Offset() int64
 	// Append copies r to the upload and returns the number of bytes stored, even on error. Errors include
-	// oci.ErrTooLarge, blobstore.ErrNotStored (disk full) and errors from r.
+	// oci.ErrTooLarge, blobstore.ErrNotStored (disk full) and errors from r. An upload that does not fit is discarded.
 	Append(ctx context.Context, r io.Reader) (int64, error)
 	// Commit stores the upload as blob d. It returns once the blob is on disk on enough servers and linked to the
 	// repository. Errors include *oci.MismatchError, replicas.ErrTooFew and catalog.ErrNoQuorum. A failed Commit may be

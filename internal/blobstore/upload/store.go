@@ -24,6 +24,9 @@ const (
 	appendWait = 10 * time.Second
 )
 
+// idleLimit is how long an upload must be unused before it is deleted to make room for other hosted data.
+const idleLimit = time.Minute
+
 // File names within the store's directory. Each client upload has a data file and a state file. The state file records
 // how much of the data is valid.
 const (
@@ -63,6 +66,7 @@ type Store struct {
 
 	appending chan struct{} // semaphore: one slot for each upload that is receiving bytes
 	buffers   sync.Pool     // of *[]byte
+	removing  sync.Mutex    // held by removeIdle
 
 	mu       sync.Mutex
 	sessions map[string]*session // keyed by upload ID
@@ -292,11 +296,35 @@ func (us *Store) remove(se *session) {
 }
 
 // Expire deletes closed uploads that have been unused for longer than Config.Expiry.
-func (us *Store) Expire() {
+func (us *Store) Expire() { us.removeIdle(us.cfg.Expiry) }
+
+// A reserveError reports that there is no room for hosted data.
+type reserveError struct{ error }
+
+// Reserve reserves need bytes for hosted data. If evicting cached blobs does not free enough space, it deletes the
+// closed uploads that have been unused for more than a minute, and tries again. The caller must call release.
+func (us *Store) Reserve(need int64) (release func(), err error) {
+	if release, err = us.space.ReserveHosted(need); err == nil {
+		return release, nil
+	}
+
+	us.removeIdle(idleLimit)
+	if release, err = us.space.ReserveHosted(need); err != nil {
+		return release, reserveError{err}
+	}
+	return release, nil
+}
+
+// removeIdle deletes closed uploads that have been unused for longer than limit. It waits for concurrent calls, so the
+// space is free when it returns, regardless of which call deleted the uploads.
+func (us *Store) removeIdle(limit time.Duration) {
+	us.removing.Lock()
+	defer us.removing.Unlock()
+
 	us.mu.Lock()
 	var old []*session
 	for _, se := range us.sessions {
-		if !se.held && time.Since(se.lastUse) > us.cfg.Expiry {
+		if !se.held && time.Since(se.lastUse) > limit {
 			se.held = true
 			old = append(old, se)
 		}
@@ -373,7 +401,7 @@ func (us *Store) DiskUsage() eviction.Usage {
 	return eviction.Usage{Hosted: reserved, Unwritten: reserved - written}
 }
 
-// Candidates implements eviction.Pool. Uploads are never evicted.
+// Candidates implements eviction.Pool. Uploads are never evicted to make room for cached blobs.
 func (us *Store) Candidates() []eviction.Candidate { return nil }
 
 // Evict implements eviction.Pool.

@@ -72,8 +72,9 @@ func (u *Upload) wrap(action string, err error) error {
 	return fmt.Errorf("%s upload %s: %w", action, u.ID(), err)
 }
 
-// Append appends data from r until EOF and returns the number of bytes stored and synced. After an error, the upload
-// can continue at Offset.
+// Append appends data from r until EOF and returns the number of bytes stored and synced. If the data exceeds a size
+// limit or the available space, Append cancels the upload, because clients abandon it and it would keep the disk full.
+// After any other error, the upload can continue at Offset.
 //
 // Append returns oci.ErrTooLarge if the upload exceeds Config.MaxBytes, and disk.ErrNotStored if the write fails. If
 // too many appends are already running, it waits up to ten seconds for one to finish before returning ErrTooMany.
@@ -89,9 +90,21 @@ func (u *Upload) Append(ctx context.Context, r io.Reader) (int64, error) {
 
 	u.store.setDigest(u.session, oci.Digest{}) // clear any digest left by a failed Commit
 	begin := u.Offset()
-	err := errors.Join(u.copyFrom(ctx, r), u.save())
+	err := u.copyFrom(ctx, r)
+	if !doesNotFit(err) {
+		err = errors.Join(err, u.save())
+	}
+	if doesNotFit(err) {
+		return 0, errors.Join(u.wrap("append to", err), u.Cancel())
+	}
+
 	u.store.setSize(u.session, u.Offset(), u.Offset())
 	return max(0, u.Offset()-begin), u.wrap("append to", err)
+}
+
+func doesNotFit(err error) bool {
+	_, isUnreserved := errors.AsType[reserveError](err)
+	return isUnreserved || disk.Full(err) || errors.Is(err, oci.ErrTooLarge)
 }
 
 // copyFrom appends data from r until EOF, hashing it concurrently and saving the state periodically.
@@ -191,7 +204,7 @@ func (u *Upload) write(parts ...[]byte) error {
 }
 
 // reserve reserves enough disk space for the file to grow to the given size, plus headroom if available. It may evict
-// cached blobs.
+// cached blobs. It deletes idle uploads only if the file would not fit otherwise, never for headroom.
 func (u *Upload) reserve(end int64) error {
 	us := u.store
 	have := u.session.reserved
@@ -201,9 +214,9 @@ func (u *Upload) reserve(end int64) error {
 
 	need := max(end-have, min(maxReserve, max(minReserve, end/4)))
 	release, err := us.space.ReserveHosted(need)
-	if err != nil && need > end-have {
+	if err != nil {
 		need = end - have
-		release, err = us.space.ReserveHosted(need)
+		release, err = us.Reserve(need)
 	}
 	if err != nil {
 		return err

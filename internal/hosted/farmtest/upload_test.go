@@ -7,6 +7,7 @@ import (
 	"path"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/node"
@@ -165,4 +166,28 @@ func TestUploadCommitCanBeRetried(t *testing.T) {
 			})
 		})
 	}
+}
+
+// An oversized push frees its space on all servers immediately, and an abandoned push frees it after a minute.
+func TestFailedUploadFreesItsSpace(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.Start(t, testfarm.Options{Servers: 3, Change: func(_ int, c *node.Config) {
+			c.Store.MaxHosted = 4 * mib
+		}})
+		h := testfarm.HostedAt(t, f.Nodes[0], "full/app")
+		h.PushImage("before", 12810, mib)
+
+		h.Want(http.StatusInsufficientStorage, http.MethodPatch, h.Start(), bytes.NewReader(make([]byte, 4*mib)))
+		h.PushImage("after-oversized", 12811, mib)
+
+		h.Want(http.StatusAccepted, http.MethodPatch, h.Start(), bytes.NewReader(make([]byte, 3*mib/2)))
+		time.Sleep(61 * time.Second)
+		h.PushImage("after-abandoned", 12812, mib)
+
+		for _, tag := range []string{"before", "after-oversized", "after-abandoned"} {
+			if err := h.At(f.Nodes[1]).Pull(tag); err != nil {
+				t.Error(err)
+			}
+		}
+	})
 }

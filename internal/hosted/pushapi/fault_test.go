@@ -56,7 +56,7 @@ func TestNoQuorumReturns503WithRetryAfter(t *testing.T) {
 	p.Blob([]byte("data"))
 }
 
-func TestUploadResumesAfterDiskFull(t *testing.T) {
+func TestUploadDiscardedAfterExceedingLimit(t *testing.T) {
 	f := registrytest.NewHosted(t, func(c *blobstore.Config) { c.MaxHosted = 5 << 20 })
 	p := registrytest.Pusher{
 		T:      t,
@@ -65,22 +65,13 @@ func TestUploadResumesAfterDiskFull(t *testing.T) {
 	}
 	old := p.Blob(randomBytes(4 << 20))
 	data := randomBytes(3 << 20)
-	d := oci.FromBytes(oci.SHA256, data)
 
 	location := p.Want(202, "PATCH", p.Start(), bytes.NewReader(data[:512<<10])).Header.Get("Location")
 	registrytest.WantError(t, "PATCH on a full disk", p.Do("PATCH", location, bytes.NewReader(data[512<<10:])), 507,
 		"UNAVAILABLE")
-
-	if err := f.Store.Delete(old.Digest); err != nil {
-		t.Fatal(err)
-	}
-	var last int
-	_, _ = fmt.Sscanf(p.Want(204, "GET", location, nil).Header.Get("Range"), "0-%d", &last)
-	if last < 512<<10-1 {
-		t.Fatalf("upload has %d bytes after the disk filled up; want at least the acknowledged 512 KiB", last+1)
-	}
-	p.CheckBlobCreated(p.Want(201, "PUT", registrytest.WithDigest(location, d), bytes.NewReader(data[last+1:])), d,
-		data)
+	p.Want(404, "GET", location, nil)
+	p.Blob(data[:768<<10]) // fits only if the failed upload was discarded
+	p.Want(200, "GET", "/blobs/"+old.Digest.String(), nil)
 
 	limited := registrytest.NewHosted(t, func(c *blobstore.Config) {
 		c.MaxBlobSize = 1000
@@ -94,7 +85,9 @@ func TestUploadResumesAfterDiskFull(t *testing.T) {
 	begun := q.Start()
 	registrytest.WantError(t, "PATCH over MaxBlobSize", q.Do("PATCH", begun, bytes.NewReader(make([]byte, 1001))), 413,
 		"SIZE_INVALID")
+	q.Want(404, "GET", begun, nil)
 
+	q.Start()
 	got := q.Do("POST", "/blobs/uploads/", nil)
 	registrytest.WantError(t, "POST exceeding MaxUploads", got, 503, "UNAVAILABLE")
 	if got.Header.Get("Retry-After") == "" {

@@ -169,7 +169,7 @@ func (h *Handler) appendUpload(w http.ResponseWriter, r *http.Request, p push) e
 
 // finishUpload handles an upload's final PUT by appending the body, if any, and committing the blob. If the digest does
 // not match, it deletes the upload, because there is no way to tell which bytes are corrupt. After other errors, the
-// client can resume the upload.
+// client can resume the upload, unless it was discarded for being too large.
 func (h *Handler) finishUpload(w http.ResponseWriter, r *http.Request, p push) error {
 	if p.digest.IsZero() {
 		return wire.BadRequest(wire.CodeDigestInvalid, "the digest is missing", "digest")
@@ -192,7 +192,7 @@ func (h *Handler) finishUpload(w http.ResponseWriter, r *http.Request, p push) e
 }
 
 // appendBody appends the request body to u. If Content-Range is set and does not start at the current offset, it reads
-// nothing and returns a 416 error. Data received before an error is kept.
+// nothing and returns a 416 error. Data received before an error is kept, unless the upload does not fit.
 func (h *Handler) appendBody(w http.ResponseWriter, r *http.Request, p push, u hosted.Upload) error {
 	source := io.Reader(p.body)
 	length := int64(-1)
