@@ -26,7 +26,8 @@ type Config struct {
 	// Server is true if this node stores a replica, and false if it is an agent that queries the servers.
 	Server bool
 	// Expect is the number of servers that must discover each other before one of them bootstraps the catalog. If it is
-	// 0 (the default) or 1, a server bootstraps as soon as it has confirmed that no live server has a catalog.
+	// 0 (the default) or 1, a server bootstraps as soon as it has confirmed that no live server has a catalog. If it
+	// is at least 3, this server does not reduce three voters to two while it is the leader.
 	Expect int
 	// Clock returns the time used to expire content. If nil, time.Now is used. Tests set it to simulate clock skew,
 	// because simulated hosts otherwise share one clock.
@@ -54,7 +55,7 @@ type Config struct {
 	// replacement can vote within 10 s.
 	VoterTimeout time.Duration
 	// ServerTimeout is how long an unresponsive server remains in the Raft configuration if no other server replaces
-	// it. Default 1 h.
+	// it. One of three voters may remain longer; see Expect. Default 1 h.
 	ServerTimeout time.Duration
 	// StabilizationTime is the minimum uptime before a server can be promoted to balance voters across zones. Default 1
 	// min.

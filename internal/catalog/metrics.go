@@ -115,7 +115,11 @@ func (m collector) gauges(s Status) []gauge {
 			s.Applied,
 		},
 		{"p2pd_catalog_term", "Current Raft term of the catalog.", s.Term},
-		{"p2pd_catalog_voters", "Number of voting servers in the catalog.", uint64(len(s.Voters))},
+		{
+			"p2pd_catalog_voters",
+			"Number of voting servers in the catalog, including any that has left the farm but keeps its vote.",
+			uint64(len(s.Voters) + s.departed),
+		},
 		{
 			"p2pd_catalog_failure_tolerance",
 			"Number of voters that can fail without losing quorum.",

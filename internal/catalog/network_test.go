@@ -1,6 +1,7 @@
 package catalog
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -72,6 +73,8 @@ type fakeNode struct {
 	started     time.Time
 	boots       int
 	raftTimeout time.Duration // overrides the heartbeat and lease timeouts to simulate clock drift
+
+	serverTimeout time.Duration // overrides Config.ServerTimeout, because an hour takes long to simulate
 
 	outgoingCalls               atomic.Int64
 	catalogVersion, planVersion atomic.Uint64 // the versions announced through gossip
@@ -239,6 +242,7 @@ func (f *fakeNode) start() {
 	cfg.SnapshotInterval = 5 * time.Second
 	cfg.TrailingLogs = 20
 	cfg.BeforeSync = f.sync
+	cfg.ServerTimeout = cmp.Or(f.serverTimeout, cfg.ServerTimeout)
 	if f.raftTimeout > 0 {
 		cfg.Heartbeat = f.raftTimeout
 		cfg.Lease = f.raftTimeout
@@ -246,6 +250,7 @@ func (f *fakeNode) start() {
 
 	f.net.mu.Lock()
 	f.boots++
+	f.state = member.Active // a restart ends a drain
 	cfg.Server = !f.agent
 	cfg.Expect = f.expect
 	if f.bootstraps && f.boots == 1 {

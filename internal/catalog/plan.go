@@ -61,9 +61,10 @@ func votersFor(servers int) int {
 }
 
 // plan returns the next change that the leader should make to the Raft configuration, or the zero value if there is
-// none. It never returns a change that would leave the responsive voters without a majority.
-func plan(servers []replicaStatus) configChange {
-	m := choose(servers)
+// none. It never returns a change that would leave the responsive voters without a majority. The expect
+// argument is the leader's Config.Expect.
+func plan(servers []replicaStatus, expect int) configChange {
+	m := choose(servers, expect)
 	voters, responsive := 0, 0
 	for _, s := range servers {
 		if s.name == m.name && m.kind != transferLeadership {
@@ -80,7 +81,7 @@ func plan(servers []replicaStatus) configChange {
 }
 
 // choose returns the most urgent change to the configuration, without checking that it keeps the quorum.
-func choose(servers []replicaStatus) configChange {
+func choose(servers []replicaStatus, expect int) configChange {
 	voters := filter(servers, func(s replicaStatus) bool { return s.voter })
 	staying := filter(voters, replicaStatus.stays)
 	working := filter(voters, replicaStatus.isHealthy)
@@ -91,9 +92,14 @@ func choose(servers []replicaStatus) configChange {
 	fewest := votersFor(len(filter(servers, replicaStatus.isHealthy)))
 	most := votersFor(len(filter(servers, replicaStatus.stays)))
 
+	// Two voters need the same quorum as three, so one of three voters keeps its vote until a spare can replace it. If
+	// it returns, it can then form a quorum with either of the others.
+	keepsVoters := expect >= 3 && len(voters) == 3 && len(spares) == 0
+
 	// Remove a failed voter before promoting its replacement, because an extra voter would increase the quorum size.
 	for _, s := range servers {
 		switch {
+		case s.voter && keepsVoters:
 		case s.obsolete:
 			return remove.of(s)
 		case !s.voter || !s.gone:
@@ -113,7 +119,9 @@ func choose(servers []replicaStatus) configChange {
 		if leaving[0].self {
 			return transferLeadership.of(working[0])
 		}
-		return demote.of(leaving[0])
+		if !keepsVoters {
+			return demote.of(leaving[0])
+		}
 	}
 
 	if len(working) < len(staying) { // postpone optional changes until all voters respond

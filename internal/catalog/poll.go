@@ -122,6 +122,7 @@ func (c *Catalog) maintain(ctx context.Context) error {
 		c.updateOutage()
 		c.outage.save(c.cfg.DirGuard)
 		c.voters.recordLeader()
+		c.voters.copyDeparted(c.route().leader)
 		c.voters.wake()
 	}
 }

@@ -69,7 +69,8 @@ func (c *Catalog) checkReady(ctx context.Context) error {
 	}
 
 	own := replies[c.cfg.Node]
-	isListed := slices.ContainsFunc(servers, func(s *catalogpb.Server) bool { return hostsReplica(own, s) })
+	isOwn := func(s *catalogpb.Server) bool { return hostsReplica(own, s) && !s.GetDeparted() }
+	isListed := slices.ContainsFunc(servers, isOwn) && slices.ContainsFunc(replies[leader].GetServers(), isOwn)
 	if !isListed || own.GetLast() < replies[leader].GetCommit() {
 		return errCatchingUp
 	}

@@ -152,8 +152,9 @@ func TestDrainKeepsSecondServerVotingToPreserveQuorum(t *testing.T) {
 		all := n.startServers(3)
 		first := n.nodes[n.leaderStatus().Leader]
 		first.drain()
-		n.waitFor(10*time.Second, "the draining leader to become a non-voter", func() bool {
-			return first.catalog.Status().State == NonVoter
+		n.waitFor(10*time.Second, "the draining leader to step down", func() bool {
+			leader := n.leaderStatus().Leader
+			return leader != "" && leader != first.id
 		})
 		n.waitFor(10*time.Second, "CanLose to allow the first server to stop", func() bool {
 			return first.catalog.CanLose(first.id) == nil

@@ -51,8 +51,11 @@ func (c *Catalog) route() route {
 	return best
 }
 
-// Servers returns the sorted IDs of all servers in the Raft configuration, including non-voters. It does not block.
-func (c *Catalog) Servers() []string { return nodesOf(c.route().servers) }
+// Servers returns the sorted IDs of all servers in the Raft configuration, including non-voters. It omits a voter
+// that has left the farm but keeps its vote. It does not block.
+func (c *Catalog) Servers() []string {
+	return nodesOf(slices.DeleteFunc(slices.Clone(c.route().servers), c.voters.hasDeparted))
+}
 
 // nodesOf returns the servers' node IDs, sorted and deduplicated. Duplicates occur briefly after a node replaces a lost
 // replica.

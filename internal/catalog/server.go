@@ -75,6 +75,8 @@ func (c *Catalog) hello() *catalogpb.HelloReply {
 		for _, s := range reply.GetServers() {
 			s.Silent = s.GetRaft() != r.name && !hostsReplica(replies[s.GetNode()], s)
 			s.Problem = replies[s.GetNode()].GetProblem()
+			s.Draining = replies[s.GetNode()].GetDraining()
+			s.Departed = c.voters.hasDeparted(s)
 		}
 	}
 

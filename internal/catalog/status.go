@@ -44,15 +44,18 @@ type Status struct {
 	State   State
 	Catalog string // catalog ID, or "" if unknown
 	Leader  string // node ID, or "" if unknown
-	Voters  []VoterStatus
+	// Voters omits a voter that has left the farm but keeps its vote, unless the catalog needs it to regain a quorum.
+	Voters []VoterStatus
 	// Commit is the last committed log index, and Applied is the last index applied on this node.
 	Commit, Applied, Term uint64
 	// FailureTolerance is the number of additional voter failures that the catalog can survive without losing quorum. A
-	// voter that cannot write is treated as failed.
+	// voter that is draining or cannot write is treated as failed.
 	FailureTolerance int
 	// Problem is a problem that an operator should investigate, or "". In the WaitingForCatalog state, it describes
 	// what the node is waiting for.
 	Problem string
+
+	departed int // number of voters omitted from Voters
 }
 
 // NoQuorumWarning returns a message that explains the effects of losing quorum and how to recover. staleTags indicates
@@ -85,6 +88,8 @@ type VoterStatus struct {
 	LagEntries int64
 	// Problem describes why the voter cannot write to its replica. It is empty if the voter can write.
 	Problem string
+
+	draining bool
 }
 
 // Status returns the catalog's status from cached state. It makes no RPCs and does not block.
@@ -108,13 +113,17 @@ func (c *Catalog) Status() Status {
 
 	working := 0
 	for _, server := range rt.servers {
-		if server.GetVoter() {
+		switch {
+		case !server.GetVoter():
+		case s.State != NoQuorum && c.voters.hasDeparted(server):
+			s.departed++
+		default:
 			v := c.voterStatus(server, s, replies)
-			working += b2i(v.Alive && v.Problem == "")
+			working += b2i(v.Alive && v.Problem == "" && !v.draining)
 			s.Voters = append(s.Voters, v)
 		}
 	}
-	s.FailureTolerance = max(0, working-quorumOf(len(s.Voters)))
+	s.FailureTolerance = max(0, working-quorumOf(len(s.Voters)+s.departed))
 
 	s.Problem = c.problem(r, s, working)
 	if failed := c.local.failure(); failed != nil {
@@ -171,6 +180,7 @@ func (c *Catalog) voterStatus(
 		v.Alive = true
 		v.LagEntries = max(0, int64(s.Commit)-int64(reply.GetApplied()))
 		v.Problem = reply.GetProblem()
+		v.draining = reply.GetDraining()
 	}
 
 	if s.Leader == "" || s.Leader == c.cfg.Node || node == c.cfg.Node {
@@ -182,13 +192,14 @@ func (c *Catalog) voterStatus(
 		if seen.GetRaft() == v.Replica && !v.Leader {
 			v.Alive = v.Alive && !seen.GetSilent()
 			v.Problem = seen.GetProblem()
+			v.draining = seen.GetDraining()
 		}
 	}
 
 	return v
 }
 
-// problem returns the text for Status.Problem. working is the number of voters that are reachable and can write.
+// problem returns the text for Status.Problem. working is the number of voters that are in service and can write.
 func (c *Catalog) problem(r *replica, s Status, working int) string {
 	switch {
 	case s.State == Lost:
@@ -206,6 +217,10 @@ func (c *Catalog) problem(r *replica, s Status, working int) string {
 	case s.State == NoQuorum || s.FailureTolerance > 0:
 		return ""
 	case len(s.Voters) >= 3:
+		if i := slices.IndexFunc(s.Voters, func(v VoterStatus) bool { return v.draining }); i >= 0 {
+			return fmt.Sprintf("only %d of %d voters are in service while %s is drained, so do not stop another server",
+				working, len(s.Voters), s.Voters[i].Name)
+		}
 		return fmt.Sprintf("only %d of %d voters are healthy, so pushes will fail if one more server is lost",
 			working, len(s.Voters))
 	case c.cfg.Expect >= 3: // warn only if the farm is meant to have three or more servers

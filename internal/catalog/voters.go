@@ -30,6 +30,9 @@ type voterManager struct {
 
 	mu     sync.Mutex
 	leader lastLeader
+	// departed lists the replica names of the obsolete voters, according to the most recent leader. Such a voter may
+	// keep its vote (see choose), but is otherwise treated as removed.
+	departed []string
 }
 
 // lastLeader records the most recent leader and the time of the last contact with it.
@@ -136,7 +139,8 @@ func (vm *voterManager) nextChange(ctx context.Context, t *leaderState) configCh
 	}
 
 	servers := vm.replicaStatuses(t)
-	if plan(servers).kind == noChange {
+	vm.recordDeparted(servers)
+	if plan(servers, vm.cfg.Expect).kind == noChange {
 		return configChange{}
 	}
 
@@ -148,7 +152,7 @@ func (vm *voterManager) nextChange(ctx context.Context, t *leaderState) configCh
 	}
 	vm.members.helloAll(ctx, responsive)
 
-	return plan(vm.replicaStatuses(t))
+	return plan(vm.replicaStatuses(t), vm.cfg.Expect)
 }
 
 // nextAddition returns a change that adds a missing server to the Raft configuration, or the zero configChange if there
@@ -212,8 +216,9 @@ func (vm *voterManager) replicaStatuses(t *leaderState) []replicaStatus {
 
 			downtime := now.Sub(t.lastReply[name])
 			s.unresponsive = true
-			s.gone = downtime >= r.latency.Extend(vm.cfg.VoterTimeout)
-			hasLeft := m.State == member.Left || !known
+			hasDeparted := vm.hasDeparted(server) // possibly confirmed by an earlier leader
+			s.gone = hasDeparted || downtime >= r.latency.Extend(vm.cfg.VoterTimeout)
+			hasLeft := hasDeparted || m.State == member.Left || !known || !m.Server
 			hasSuccessor := !s.voter && t.lastAdded.After(t.lastReply[name])
 			isPermanent := hasLeft || hasSuccessor || downtime >= vm.cfg.ServerTimeout
 			s.obsolete = s.gone && isPermanent
@@ -325,6 +330,46 @@ func (vm *voterManager) recordLeader() {
 		defer vm.mu.Unlock()
 		vm.leader = lastLeader{name, r.raft.LastContact()}
 	}
+}
+
+// recordDeparted records which voters this node, as the leader, has found to be obsolete.
+func (vm *voterManager) recordDeparted(servers []replicaStatus) {
+	var names []string
+	for _, s := range servers {
+		if s.voter && s.obsolete {
+			names = append(names, s.name)
+		}
+	}
+
+	vm.mu.Lock()
+	defer vm.mu.Unlock()
+	vm.departed = names
+}
+
+// copyDeparted records which voters another node reports as departed, provided that it is the leader. The list is kept
+// during elections, so that a departed voter does not briefly reappear.
+func (vm *voterManager) copyDeparted(leader string) {
+	reply := vm.members.recentReplies()[leader]
+	if reply == nil || reply.GetLeader() != leader {
+		return
+	}
+
+	var names []string
+	for _, s := range reply.GetServers() {
+		if s.GetDeparted() && s.GetNode() != vm.cfg.Node {
+			names = append(names, s.GetRaft())
+		}
+	}
+
+	vm.mu.Lock()
+	defer vm.mu.Unlock()
+	vm.departed = names
+}
+
+func (vm *voterManager) hasDeparted(s *catalogpb.Server) bool {
+	vm.mu.Lock()
+	defer vm.mu.Unlock()
+	return slices.Contains(vm.departed, s.GetRaft())
 }
 
 // lastContact returns when this node last heard from the named replica, if that replica was the previous leader. For

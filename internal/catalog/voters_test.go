@@ -76,8 +76,27 @@ func TestPlanVoterChanges(t *testing.T) {
 			servers{voterIn("x", "a"), voterIn("x", "b"), spare(voterIn("x", "c")), voterIn("y", "d")}, configChange{},
 		},
 	} {
-		if got := plan(row.servers); got != row.want {
+		if got := plan(row.servers, 2); got != row.want {
 			t.Errorf("%s: planned voter change = %v; want %v", name, got, row.want)
+		}
+	}
+
+	for name, row := range map[string]struct {
+		servers servers
+		want    configChange
+	}{
+		"departed voter kept":           {servers{a, b, obsolete(c)}, configChange{}},
+		"draining voter kept":           {servers{a, leaving(b), c}, configChange{}},
+		"dead spare replaces no voter":  {servers{a, b, obsolete(c), gone(spare(d))}, configChange{}},
+		"departed spare removed":        {servers{a, b, obsolete(c), obsolete(spare(d))}, remove.of(spare(d))},
+		"spare replaces departed voter": {servers{a, b, obsolete(c), spare(d)}, remove.of(c)},
+		"spare replaces draining voter": {servers{a, leaving(b), c, spare(d)}, promote.of(d)},
+		"draining leader steps down":    {servers{leaving(a), b, c}, transferLeadership.of(b)},
+		"fourth voter demoted":          {servers{a, leaving(b), c, d}, demote.of(b)},
+		"fourth voter removed":          {servers{a, b, c, obsolete(d)}, remove.of(d)},
+	} {
+		if got := plan(row.servers, 3); got != row.want {
+			t.Errorf("%s: planned voter change with 3 expected servers = %v; want %v", name, got, row.want)
 		}
 	}
 }

@@ -246,8 +246,10 @@ type Server struct {
 	Node          string                 `protobuf:"bytes,1,opt,name=node,proto3" json:"node,omitempty"`
 	Raft          string                 `protobuf:"bytes,2,opt,name=raft,proto3" json:"raft,omitempty"`
 	Voter         bool                   `protobuf:"varint,3,opt,name=voter,proto3" json:"voter,omitempty"`
-	Problem       string                 `protobuf:"bytes,4,opt,name=problem,proto3" json:"problem,omitempty"` // disk write error that the replica reported to the leader, if any
-	Silent        bool                   `protobuf:"varint,5,opt,name=silent,proto3" json:"silent,omitempty"`  // the replica is not responding to the leader
+	Problem       string                 `protobuf:"bytes,4,opt,name=problem,proto3" json:"problem,omitempty"`    // disk write error that the replica reported to the leader, if any
+	Silent        bool                   `protobuf:"varint,5,opt,name=silent,proto3" json:"silent,omitempty"`     // the replica is not responding to the leader
+	Draining      bool                   `protobuf:"varint,6,opt,name=draining,proto3" json:"draining,omitempty"` // the replica's node reported to the leader that it is draining
+	Departed      bool                   `protobuf:"varint,7,opt,name=departed,proto3" json:"departed,omitempty"` // the leader does not expect this unresponsive voter to return
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -313,6 +315,20 @@ func (x *Server) GetProblem() string {
 func (x *Server) GetSilent() bool {
 	if x != nil {
 		return x.Silent
+	}
+	return false
+}
+
+func (x *Server) GetDraining() bool {
+	if x != nil {
+		return x.Draining
+	}
+	return false
+}
+
+func (x *Server) GetDeparted() bool {
+	if x != nil {
+		return x.Departed
 	}
 	return false
 }
@@ -1435,13 +1451,15 @@ const file_proto_catalog_catalog_proto_rawDesc = "" +
 	"\ato_node\x18\x05 \x01(\tR\x06toNode\x12\x17\n" +
 	"\ato_raft\x18\x06 \x01(\tR\x06toRaft\"(\n" +
 	"\fPrefaceReply\x12\x18\n" +
-	"\arefusal\x18\x01 \x01(\tR\arefusal\"x\n" +
+	"\arefusal\x18\x01 \x01(\tR\arefusal\"\xb0\x01\n" +
 	"\x06Server\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\tR\x04node\x12\x12\n" +
 	"\x04raft\x18\x02 \x01(\tR\x04raft\x12\x14\n" +
 	"\x05voter\x18\x03 \x01(\bR\x05voter\x12\x18\n" +
 	"\aproblem\x18\x04 \x01(\tR\aproblem\x12\x16\n" +
-	"\x06silent\x18\x05 \x01(\bR\x06silent\"\x0e\n" +
+	"\x06silent\x18\x05 \x01(\bR\x06silent\x12\x1a\n" +
+	"\bdraining\x18\x06 \x01(\bR\bdraining\x12\x1a\n" +
+	"\bdeparted\x18\a \x01(\bR\bdeparted\"\x0e\n" +
 	"\fHelloRequest\"\x8f\x04\n" +
 	"\n" +
 	"HelloReply\x12\x12\n" +

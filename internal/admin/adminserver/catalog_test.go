@@ -309,6 +309,12 @@ func TestCatalogStatusAdvice(t *testing.T) {
 			true,
 			"needs 2 of its 2 voters, but only 1 can be reached. Start p2pd on b.",
 		},
+		{
+			adminapi.CatalogNoQuorum, "",
+			[]adminapi.Voter{alive, {Node: "c", Alive: true}, gone},
+			true,
+			"Enough voters can be reached, but they have not elected a leader. If this persists, start p2pd on b.",
+		},
 		{adminapi.CatalogNoQuorum, "", nil, true, "electing a leader"},
 		{adminapi.CatalogWaiting, "", nil, true, "catalog.expect"},
 	} {

@@ -112,7 +112,14 @@ func (s *assessment) checkCatalog() {
 // drainAdvice suggests returning a drained server to service if the catalog has a leader but too few voters to tolerate
 // a failure. Otherwise, it returns "".
 func (s *assessment) drainAdvice() string {
-	if s.Catalog.Leader == "" || s.Catalog.LiveVoters >= 3 {
+	inService := s.Catalog.LiveVoters
+	for _, m := range s.Members {
+		isVoter := m.Node != nil && m.Node.Catalog != nil && m.Node.Catalog.State == adminapi.CatalogVoter
+		if isVoter && m.State == member.Draining {
+			inService--
+		}
+	}
+	if s.Catalog.Leader == "" || inService >= 3 {
 		return ""
 	}
 
@@ -245,11 +252,9 @@ func catalogAdvice(s *adminapi.CatalogStatus, unreachable, failing []string) str
 		return "The voters are electing a leader, or this node cannot reach them. " +
 			"If this persists, run p2pctl node ls to see which members are reachable. " + withoutQuorum
 	case s.State == adminapi.CatalogNoQuorum:
-		return fmt.Sprintf("The catalog needs %d of its %d voters, but only %d can be reached. Start p2pd on %s. "+
-			"If they are permanently lost, run p2pctl catalog restore on a server "+
-			"(add --empty to start with an empty catalog). %s",
-			len(s.Voters)/2+1, len(s.Voters), len(s.Voters)-len(unreachable), strings.Join(unreachable, ", "),
-			withoutQuorum)
+		return missingVotersAdvice(len(s.Voters), unreachable) +
+			" If they are permanently lost, run p2pctl catalog restore on a server " +
+			"(add --empty to start with an empty catalog). " + withoutQuorum
 	case len(unreachable) > 0:
 		return fmt.Sprintf("%s cannot be reached. The catalog still works, but %s. "+
 			"If a spare server is available, it takes over as a voter within seconds; "+
@@ -260,4 +265,16 @@ func catalogAdvice(s *adminapi.CatalogStatus, unreachable, failing []string) str
 			"so that a spare server, if there is one, takes over as a voter.", strings.Join(failing, ", "), spare)
 	}
 	return ""
+}
+
+// missingVotersAdvice explains why a catalog with unreachable voters has no leader, and which servers to start.
+func missingVotersAdvice(voters int, unreachable []string) string {
+	names := strings.Join(unreachable, ", ")
+	needed, reachable := voters/2+1, voters-len(unreachable)
+	if reachable >= needed {
+		return "Enough voters can be reached, but they have not elected a leader. If this persists, start p2pd on " +
+			names + "."
+	}
+	return fmt.Sprintf("The catalog needs %d of its %d voters, but only %d can be reached. Start p2pd on %s.",
+		needed, voters, reachable, names)
 }
