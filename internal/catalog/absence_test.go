@@ -203,6 +203,62 @@ func TestDepartedVoterRemovedWhenExpectIsLowered(t *testing.T) {
 	})
 }
 
+// After each change to the farm, the three running servers are the voters and no write is lost.
+func TestVotersRecoverAfterDeparture(t *testing.T) {
+	for name, tc := range map[string]struct {
+		servers int
+		change  func(n *fakeNetwork, all []*fakeNode)
+	}{
+		"return with an empty disk": {3, func(_ *fakeNetwork, all []*fakeNode) {
+			all[2].leave()
+			all[2].wipe()
+			all[2].start()
+		}},
+		"two replaced together": {3, func(n *fakeNetwork, all []*fakeNode) {
+			all[2].leave()
+			x, y := n.add("x", ""), n.add("y", "")
+			x.start()
+			y.start()
+			n.waitReady(x, y)
+			all[0].leave()
+		}},
+		"five shrink to three": {5, func(_ *fakeNetwork, all []*fakeNode) {
+			all[0].leave()
+			all[1].leave()
+		}},
+	} {
+		t.Run(name, func(t *testing.T) {
+			withSeeds(t, 4, func(t *testing.T, n *fakeNetwork) {
+				all := n.startExpectingThree(tc.servers)
+				all[0].mustPush("x")
+
+				tc.change(n, all)
+				n.waitForVoters(30*time.Second, 3)
+				n.checkTag("r", "t", "x")
+			})
+		})
+	}
+}
+
+// A former server that now runs as an agent must not count for replication again when the servers restart.
+func TestDepartedVoterMayRunAsAgent(t *testing.T) {
+	withSeeds(t, 2, func(t *testing.T, n *fakeNetwork) {
+		all := n.startExpectingThree(3)
+		for _, f := range all {
+			f.stop()
+		}
+		all[2].wipe()
+		all[2].agent = true
+		for _, f := range all {
+			f.start()
+		}
+
+		n.waitFor(30*time.Second, "the agent to be omitted from the servers", func() bool {
+			return len(all[0].catalog.Servers()) == 2
+		})
+	})
+}
+
 // Servers drain, crash and restart at random. Writes must succeed whenever two of the three have been running for a
 // minute.
 func TestAnyTwoOfThreeVotersAcceptWrites(t *testing.T) {
