@@ -132,8 +132,13 @@ func drain(t *testing.T, f *testfarm.Farm, via, n *testfarm.Node) {
 
 // No pull or push fails while each host in turn is drained and restarted.
 func TestDrainAllowsRollingRestart(t *testing.T) {
+	t.Run("with a spare", func(t *testing.T) { checkRollingRestart(t, 4) })
+	t.Run("without a spare", func(t *testing.T) { checkRollingRestart(t, 3) })
+}
+
+func checkRollingRestart(t *testing.T, servers int) {
 	testfarm.Test(t, func(t *testing.T) {
-		f, engines, stop := startBusyFarm(t, 4, 810_000)
+		f, engines, stop := startBusyFarm(t, servers, 810_000)
 		defer stop()
 
 		order := append(f.Others(f.Nodes[0].Leader()), f.Nodes[0].Leader())

@@ -10,7 +10,7 @@ import (
 	"github.com/pullonce/pullonce/test/testfarm"
 )
 
-// The leader fails while another server is rebooting after a drain.
+// The leader fails while another server is rebooting after a drain. That server returns with a new address.
 func TestPushResumesWhenDrainedServerReturns(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 3})
@@ -30,6 +30,7 @@ func TestPushResumesWhenDrainedServerReturns(t *testing.T) {
 		time.Sleep(20 * time.Second)
 
 		f.Kill(leader)
+		drained.Host = f.AddHost()
 		drained.Start()
 		time.Sleep(time.Minute)
 
