@@ -119,6 +119,40 @@ func TestProxySetupFailuresAndDaemonCrashes(t *testing.T) {
 	})
 }
 
+// If the nodes cannot reach the registry, the proxy lets the registry resolve tags. Docker must then stop when the node
+// rejects the digest, instead of requesting the manifest by its tag.
+func TestProxyEnforcesBlocksIfNodesAreOffline(t *testing.T) {
+	systemtest.OnlyLong(t, "TestProxyReportsBlockAsUnsupported covers the proxy's response")
+	t.Parallel()
+	f := newProxyFarm(t, docker29, docker26, docker20)
+	f.join(mockHubConfig)
+
+	var blocked []upload
+	for name := range f.registries {
+		blocked = append(blocked, f.addPrivate(t, name), f.addPublic(t, name))
+	}
+	for _, u := range blocked {
+		f.hosts[0].run("p2pctl image block --reason backdoor " + u.Digest.String())
+	}
+
+	for _, h := range f.hosts {
+		h.run(proxyOn + " --reload-timeout 3m")
+		h.logIn("docker.io", "ghcr.io")
+
+		// Only the node uses this HTTP proxy, which refuses all connections.
+		h.run(`mkdir -p /etc/systemd/system/p2pd.service.d
+printf '[Service]\nEnvironment=HTTPS_PROXY=http://127.0.0.1:1\n' >/etc/systemd/system/p2pd.service.d/offline.conf
+systemctl daemon-reload && systemctl restart p2pd`)
+		h.until("", "curl -f http://127.0.0.1:5080/readyz")
+	}
+
+	for _, h := range f.hosts {
+		for _, u := range blocked {
+			h.mustExit(1, "docker pull "+u.name, "backdoor")
+		}
+	}
+}
+
 // runDuringPull runs a script on each host while Docker is downloading a private layer. The pull must still succeed.
 func (f *proxyFarm) runDuringPull(t *testing.T, script string) {
 	for _, h := range f.hosts {

@@ -28,8 +28,9 @@ import (
 
 	"golang.org/x/net/http/httpproxy"
 
+	"github.com/pullonce/pullonce/internal/auth"
 	"github.com/pullonce/pullonce/internal/engine/dockerproxy"
-	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/registryapi/wire"
 	"github.com/pullonce/pullonce/test/process"
 )
 
@@ -39,6 +40,8 @@ const (
 
 	pullAccept = "application/vnd.docker.distribution.manifest.v2+json, application/vnd.oci.image.index.v1+json, */*"
 	pushAccept = "application/vnd.oci.image.index.v1+json, */*"
+
+	blockReason = `the scanner reported "code":"DENIED"`
 )
 
 // A fixture has a fake node and a fake registry that is reachable only through a parent proxy. Both echo each request
@@ -112,7 +115,8 @@ func newFixture(t *testing.T) *fixture {
 
 		echoRequest(w, "node", r)
 		if strings.Contains(r.URL.Path, "blocked") {
-			w.Header().Set(oci.BlockedHeader, "true")
+			wire.ErrorFor(&auth.DeniedError{Message: blockReason, Blocked: true}, wire.KindManifest).Write(w)
+			return
 		}
 		status := http.StatusOK
 		_, _ = fmt.Sscanf(r.URL.Path, "/v2/%d/", &status)
@@ -255,6 +259,26 @@ func TestProxyForwardsPullsAndCredentialsToNode(t *testing.T) {
 		{"GET", "/v2/403/manifests/blocked", "", "?ns=example.com"},
 	} {
 		mustServe(t, client, row.method, "https://"+mirrored+row.path, row.accept, "node "+row.path+row.query+" token")
+	}
+}
+
+// Docker 20 and 26 treat the code DENIED for a digest as "not found" and request the tag, which may reach the registry.
+func TestProxyReportsBlockAsUnsupported(t *testing.T) {
+	client := newFixture(t).start(t)
+	const url = "https://" + mirrored + "/v2/team/blocked/manifests/sha256:ab"
+
+	get, body, err := send(client, "GET", url, pullAccept)
+	check(t, err)
+	want := fmt.Sprintf(`{"errors":[{"code":"UNSUPPORTED","message":%q,"detail":null}]}`, blockReason)
+	if get.StatusCode != http.StatusForbidden || body != want || get.ContentLength != int64(len(want)) {
+		t.Errorf("GET = %s, %s, Content-Length %d; want 403, %s, Content-Length %d",
+			get.Status, body, get.ContentLength, want, len(want))
+	}
+
+	head, _, err := send(client, "HEAD", url, pullAccept)
+	check(t, err)
+	if head.StatusCode != http.StatusForbidden || head.ContentLength != -1 {
+		t.Errorf("HEAD = %s, Content-Length %d; want 403 without a length", head.Status, head.ContentLength)
 	}
 }
 

@@ -1,11 +1,15 @@
 package dockerproxy
 
 import (
+	"bytes"
 	"context"
+	"fmt"
+	"io"
 	"log/slog"
 	"net"
 	"net/http"
 	"regexp"
+	"strconv"
 	"strings"
 	"sync/atomic"
 	"time"
@@ -70,8 +74,10 @@ func (t *router) RoundTrip(r *http.Request) (*http.Response, error) {
 		return nil, err
 	case err != nil:
 		t.recordFallback(err.Error())
-	case response.StatusCode < http.StatusMultipleChoices, response.Header.Get(oci.BlockedHeader) != "":
+	case response.StatusCode < http.StatusMultipleChoices:
 		return response, nil
+	case response.Header.Get(oci.BlockedHeader) != "":
+		return withUnsupportedCode(response)
 	default:
 		_ = response.Body.Close()
 		if response.StatusCode >= http.StatusInternalServerError { // a 401 or 404 is part of a normal pull
@@ -80,6 +86,29 @@ func (t *router) RoundTrip(r *http.Request) (*http.Response, error) {
 	}
 
 	return t.toRegistry.RoundTrip(r)
+}
+
+// withUnsupportedCode changes the error code in the node's response from DENIED to UNSUPPORTED. Docker 20 and 26 treat
+// DENIED for a digest as "not found" and request the tag instead, which goes to the registry if the node cannot resolve
+// it (ADR 41).
+func withUnsupportedCode(response *http.Response) (*http.Response, error) {
+	if response.Request.Method == http.MethodHead {
+		response.Header.Del("Content-Length") // it describes the original body
+		return response, nil
+	}
+
+	const maxErrorBytes = 64 << 10
+	body, err := io.ReadAll(io.LimitReader(response.Body, maxErrorBytes))
+	_ = response.Body.Close()
+	if err != nil {
+		return nil, fmt.Errorf("read the node's response for a blocked image: %w", err)
+	}
+
+	body = bytes.Replace(body, []byte(`"code":"DENIED"`), []byte(`"code":"UNSUPPORTED"`), 1)
+	response.Body = io.NopCloser(bytes.NewReader(body))
+	response.ContentLength = int64(len(body))
+	response.Header.Set("Content-Length", strconv.Itoa(len(body)))
+	return response, nil
 }
 
 // recordFallback counts a request that bypasses the farm because of a fault.

@@ -30,6 +30,11 @@ func wantBlocked(t *testing.T, path string, nodes ...*testfarm.Node) {
 			t.Errorf("requests for %s on %s: HEAD = %d, GET = %d %.200q; want 403 with the block reason",
 				path, n.Name(), head.Status, get.Status, get.Body)
 		}
+
+		// Only the registry proxy changes the code, because Podman and Skopeo retry after UNSUPPORTED.
+		if !bytes.Contains(get.Body, []byte(`"code":"DENIED"`)) {
+			t.Errorf("GET %s on %s = %.200q; want the code DENIED", path, n.Name(), get.Body)
+		}
 	}
 }
 
