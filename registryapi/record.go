@@ -69,6 +69,7 @@ func (h *Handler) endRecording(w *response) {
 	case w.status >= http.StatusBadRequest:
 		outcome.Result = pulls.Refused
 		outcome.NeedsCredentials = w.status == http.StatusUnauthorized && !w.pull.hosted
+		outcome.Blocked = w.Header().Get(oci.BlockedHeader) != ""
 	}
 	if w.status < http.StatusBadRequest {
 		outcome.Bytes = w.bytes

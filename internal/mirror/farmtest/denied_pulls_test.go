@@ -152,3 +152,38 @@ func TestAuthenticatedRetryCountsAsOnePull(t *testing.T) {
 		}
 	})
 }
+
+// A blocked pull did not bypass the farm if the engine authenticated. Otherwise, the engine falls back to the registry.
+func TestBlockClearsOnlyAuthenticatedDenial(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.PrivateFarm(t, 1, false, nil)
+		n := f.Nodes[0]
+		secret := testfarm.PutImage(t, f, 4403, testfarm.SecretRepo, "1", 2048)
+		testfarm.RunImageCommand(t, f, imageapi.SetBlock, secret.Digest.String(),
+			imageapi.Request{Reason: testfarm.BlockReason})
+
+		request := func(ref string, want int, header ...string) {
+			t.Helper()
+			path := testfarm.SecretRepo + "/manifests/" + ref + "?ns=docker.io"
+			got := n.Request(t.Context(), http.MethodHead, path, slices.Concat(testfarm.AcceptAll, header)...).Status
+			if got != want {
+				t.Fatalf("HEAD %s = %d; want %d", path, got, want)
+			}
+		}
+
+		request("1", http.StatusUnauthorized)
+		request("1", http.StatusForbidden, testfarm.BearerOf(t, f, "alice", testfarm.SecretRepo)...)
+		time.Sleep(time.Minute)
+		if got := testfarm.WarningsOf(t, f, adminapi.WarnPrivate); got != "[]" {
+			t.Errorf("warnings after an authenticated pull = %s; want none", got)
+		}
+
+		// Without the proxy, Docker resolves the tag at the registry, and then tries the mirror for the digest.
+		request("1", http.StatusUnauthorized)
+		request(secret.Digest.String(), http.StatusForbidden)
+		time.Sleep(time.Minute)
+		if got := testfarm.WarningsOf(t, f, adminapi.WarnPrivate); !strings.Contains(got, "1 pull on") {
+			t.Errorf("warnings after an anonymous pull = %s; want a notice about 1 pull", got)
+		}
+	})
+}

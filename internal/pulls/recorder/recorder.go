@@ -54,6 +54,7 @@ type Response struct {
 	Result           string // such as pulls.OK
 	Err              error
 	NeedsCredentials bool          // the request lacked valid credentials for the upstream
+	Blocked          bool          // the operator has blocked the content
 	Digest           oci.Digest    // manifest digest
 	Manifest         []byte        // manifest content; must not be modified afterwards
 	Bytes            int64         // blob bytes sent
@@ -113,7 +114,9 @@ func (r *Recorder) addManifest(q Request, response Response) (dropped *record) {
 		return r.addDenial(q, response)
 	}
 
-	if response.Result == pulls.OK || errors.Is(response.Err, oci.ErrNotFound) {
+	// A blocked tag is rejected only after authorization, but a blocked digest is rejected for anonymous clients too.
+	isBlockedTag := response.Blocked && q.Name.Tag != ""
+	if response.Result == pulls.OK || errors.Is(response.Err, oci.ErrNotFound) || isBlockedTag {
 		r.clearDenials(q)
 	}
 
