@@ -37,6 +37,10 @@ func TestStatusCoverageMatchesPulls(t *testing.T) {
 			"containerd", "containerd", docker26 + " && rm /usr/bin/docker*" + runCRI,
 			(*attackedEngine).testContainerdCoverage,
 		},
+		{
+			"containerd2", "containerd", docker29 + " && rm /usr/bin/docker*" + runCRI,
+			(*attackedEngine).testReplacedContainerdConfig,
+		},
 		{"podman", "podman", installPodman, (*attackedEngine).testPodmanCoverage},
 	} {
 		t.Run(c.name, func(t *testing.T) {
@@ -123,6 +127,27 @@ func (e *attackedEngine) testContainerdCoverage(t *testing.T) {
 	h.mustExit(0, "p2pctl status", "cannot read the settings of containerd")
 	h.mustExit(0, "P2PCTL_HOSTS_DIR="+dir+` setpriv --reuid p2pd --regid p2pd --clear-groups p2pctl doctor --image ""`,
 		"cannot read all of its settings")
+}
+
+// Without config_path, containerd 2.4 reads certs.d only if a setting makes it pull without its transfer service.
+func (e *attackedEngine) testReplacedContainerdConfig(t *testing.T) {
+	const config, restart = " /etc/containerd/config.toml", " && systemctl restart containerd"
+	const setup = "p2pctl setup containerd --reload-timeout 3m"
+	const replace = "containerd config default >" + config
+	all := []string{publicHub, privateHub, publicGHCR, privateGHCR}
+	h := e.host
+	h.run(setup + " && p2pctl warm --pin " + e.addPublic(t, "docker.io").name)
+
+	h.run(replace + restart)
+	e.checkCoverage(t, "containerd"+notSetUp)
+	h.mustExit(3, "p2pctl status", "the engine does not pull through Pullonce, so it ignores pins")
+
+	h.run(setup)
+	e.checkCoverage(t, "containerd"+forAll, all...)
+
+	h.run(replace + " && sed -i '/use_local_image_pull/s/false/true/'" + config + restart)
+	e.checkCoverage(t, "Pullonce cannot read the settings of containerd", all...)
+	h.mustExit(0, "p2pctl status")
 }
 
 func (e *attackedEngine) testPodmanCoverage(t *testing.T) {

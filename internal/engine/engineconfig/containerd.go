@@ -25,13 +25,52 @@ type containerdConfig struct {
 	Imports  []string
 	Disabled []string `toml:"disabled_plugins"`
 	Plugins  map[string]struct {
-		Registry struct {
+		pullSettings
+		Containerd pullSettings // before version 3, some of the settings are in this table
+		Path       string       `toml:"config_path"` // of the transfer service
+		Registry   struct {
 			Path    string `toml:"config_path"`
 			Mirrors map[string]any
 			Configs map[string]struct{ TLS *struct{} }
+			Auths   map[string]any
 		}
 	}
 }
+
+// pullSettings holds the CRI settings that can make containerd 2 pull locally, instead of with its transfer service.
+// See CheckLocalImagePullConfigs in containerd.
+type pullSettings struct {
+	Local              bool  `toml:"use_local_image_pull"`
+	Discard            bool  `toml:"discard_unpacked_layers"`
+	Sync               bool  `toml:"image_pull_with_sync_fs"`
+	DisableAnnotations *bool `toml:"disable_snapshot_annotations"`
+	MaxDownloads       *int  `toml:"max_concurrent_downloads"`
+}
+
+func (s pullSettings) forcesLocalPulls() bool {
+	const defaultMaxDownloads = 3
+	hasAnnotations := s.DisableAnnotations != nil && !*s.DisableAnnotations
+	hasOwnLimit := s.MaxDownloads != nil && *s.MaxDownloads != defaultMaxDownloads
+	return s.Local || s.Discard || s.Sync || hasAnnotations || hasOwnLimit
+}
+
+// mayUseDefaultDir reports whether pulls may use the hosts.toml files in dir, the default directory, even if the CRI
+// plugin has no config_path. Local pulls in containerd 2 read that directory, but its transfer service does not.
+func (c containerdConfig) mayUseDefaultDir(dir string) bool {
+	isDir := func(path string) bool { return filepath.Clean(path) == dir }
+	for name, p := range c.Plugins {
+		hasCredentials := len(p.Registry.Configs) > 0 || len(p.Registry.Auths) > 0
+		pullsLocally := isCRIPlugin(name) && (p.forcesLocalPulls() || p.Containerd.forcesLocalPulls() || hasCredentials)
+		if pullsLocally || slices.ContainsFunc(strings.Split(p.Path+":"+p.Registry.Path, ":"), isDir) {
+			return true
+		}
+	}
+	return c.disablesCRI() // other clients, such as nerdctl, read the directory themselves
+}
+
+func (c containerdConfig) disablesCRI() bool { return slices.ContainsFunc(c.Disabled, isCRIPlugin) }
+
+func isCRIPlugin(name string) bool { return strings.Contains(name, "cri") }
 
 // plugin returns the name of the CRI plugin that pulls images. The name depends on the version of the file.
 func (c containerdConfig) plugin() string {
@@ -246,8 +285,7 @@ func activeConfigPath(ctx context.Context, e Engine) (path string, hasCRI bool, 
 		return "", false, err
 	}
 
-	isDisabled := slices.ContainsFunc(c.Disabled, func(name string) bool { return strings.Contains(name, "cri") })
-	if status == nil && !isDisabled {
+	if status == nil && !c.disablesCRI() {
 		return "", false, errors.New("containerd's CRI plugin is not running: see journalctl -u containerd")
 	}
 

@@ -166,7 +166,8 @@ func TestSurveyContainerd(t *testing.T) {
 	setUp := afterSetup(t, "containerd", "run/containerd/containerd.sock")
 	const imported, images = "etc/containerd/conf.d/a.toml", "[plugins.'io.containerd.cri.v1.images']"
 	both := manual.with(config, "imports = ['conf.d/*.toml']\n"+paths)
-	version3 := setUp.with(config, "version = 3\nimports = ['conf.d/*.toml']")
+	version3 := setUp.with(config, "version = 3\nimports = ['conf.d/*.toml']\n"+
+		"[plugins.'io.containerd.cri.v1.images'.registry]\nconfig_path = '/etc/containerd/certs.d'")
 
 	surveyCases{
 		"bare":               {bare, "containerd none none unconfigured"},
@@ -185,10 +186,54 @@ func TestSurveyContainerd(t *testing.T) {
 		"second host":        {setUp.with(quay, toOther+toNode), "containerd all none lost-if-pinned"},
 		"invalid":            {setUp.with(quay, toNode+"="), "containerd all none lost-if-pinned"},
 		"other config_path":  {setUp.with(config, paths), "containerd none none lost"},
-		"no config_path":     {setUp.with(config, "version = 2"), "containerd ? ?"},
-		"default path":       {setUp.with(config, "version = 3"), "containerd all all"},
 		"unreadable config":  {setUp.with(config, denied), "containerd ? ?"},
 		"unreadable hosts":   {setUp.with(quay, denied), "containerd all ?"},
+	}.check(t, SurveyHost)
+}
+
+// Without config_path, the mirror is lost only if setup wrote that key and nothing else may make containerd use it.
+func TestSurveyContainerdWithoutConfigPath(t *testing.T) {
+	const config, lost, unknown = "etc/containerd/config.toml", "containerd none none lost", "containerd ? ?"
+	const images = "version = 3\n[plugins.'io.containerd.cri.v1.images']\n"
+	const transfer = "version = 3\n[plugins.'io.containerd.transfer.v1.local']\n"
+	const oldCRI = "[plugins.'io.containerd.grpc.v1.cri']\n"
+	const version2 = "version = 2\n" + oldCRI
+	const certsDir = "config_path = '/etc/containerd/certs.d/'"
+	const defaults = `use_local_image_pull = false
+discard_unpacked_layers = false
+image_pull_with_sync_fs = false
+disable_snapshot_annotations = true
+max_concurrent_downloads = 3
+registry = {config_path = '', configs = {}, auths = {}}`
+
+	setUp := afterSetup(t, "containerd", "run/containerd/containerd.sock")
+	replaced := func(text string) hostFiles { return setUp.with(config, text) }
+	manual := replaced(images)
+	delete(manual, "etc/containerd/"+recordFile)
+	importing := replaced("version = 3\nimports = ['a.toml']")
+
+	surveyCases{
+		"empty":               {replaced(""), lost},
+		"version 2":           {replaced(version2), lost},
+		"defaults":            {replaced(images + defaults), lost},
+		"other mirrors":       {replaced(images + "registry.mirrors.'docker.io'.endpoint = ['https://a.test']"), lost},
+		"other directory":     {replaced(transfer + "config_path = '/a'"), lost},
+		"transfer downloads":  {replaced(transfer + "max_concurrent_downloads = 8"), lost},
+		"other plugin off":    {replaced("disabled_plugins = ['zfs']"), lost},
+		"manual":              {manual, unknown},
+		"CRI off":             {replaced("disabled_plugins = ['cri']"), unknown},
+		"transfer path":       {replaced(transfer + certsDir), unknown},
+		"old plugin name":     {replaced("version = 3\n" + oldCRI + "registry." + certsDir), unknown},
+		"local pull":          {replaced(images + "use_local_image_pull = true"), unknown},
+		"discard":             {replaced(images + "discard_unpacked_layers = true"), unknown},
+		"sync":                {replaced(images + "image_pull_with_sync_fs = true"), unknown},
+		"annotations":         {replaced(images + "disable_snapshot_annotations = false"), unknown},
+		"downloads":           {replaced(images + "max_concurrent_downloads = 0"), unknown},
+		"configs":             {replaced(images + "registry.configs.'a.test'.auth.username = 'a'"), unknown},
+		"auths":               {replaced(images + "registry.auths.'a.test'.username = 'a'"), unknown},
+		"version 2 discard":   {replaced(version2 + "containerd.discard_unpacked_layers = true"), unknown},
+		"version 2 downloads": {replaced(version2 + "max_concurrent_downloads = 8"), unknown},
+		"imported setting":    {importing.with("etc/containerd/a.toml", images+"use_local_image_pull = true"), unknown},
 	}.check(t, SurveyHost)
 }
 

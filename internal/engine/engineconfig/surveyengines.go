@@ -148,12 +148,18 @@ func (v surveyor) containerd(e Engine) imageapi.Coverage {
 		configPath = cmp.Or(config.hostsDir(), configPath)
 	}
 
-	// Without config_path, only containerd 2 reads certs.d. A file older than version 3 may belong to either release.
-	c := v.hostsDirs(cmp.Or(configPath, filepath.Join(e.Dir, "certs.d")))
-	if configPath == "" && configs[0].Version < 3 && c.UsesFarm() {
+	defaultDir := filepath.Join(e.Dir, "certs.d")
+	c := v.hostsDirs(cmp.Or(configPath, defaultDir))
+	if configPath != "" || !c.UsesFarm() {
+		return c
+	}
+
+	// The files list the node, but config_path is missing. If setup has run, the key was removed afterwards.
+	mayUseFiles := slices.ContainsFunc(configs, func(c containerdConfig) bool { return c.mayUseDefaultDir(defaultDir) })
+	if mayUseFiles || !v.hasAny(e.recordPath()) {
 		return v.unknown()
 	}
-	return c
+	return imageapi.Coverage{None: v.mirror.Upstreams}
 }
 
 // containerdConfigs returns the config.toml in dir, followed by the files that it imports.
