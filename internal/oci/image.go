@@ -1,6 +1,9 @@
 package oci
 
-import "strings"
+import (
+	"slices"
+	"strings"
+)
 
 // Image identifies an image by a tag, a digest, or both. Images are comparable.
 type Image struct {
@@ -94,6 +97,19 @@ func SignatureTag(d Digest) string { return d.Algorithm() + "-" + d.Hex() + ".si
 func IsSignatureTag(tag string) bool {
 	subject := Image{Tag: tag}.TagSubject()
 	return !subject.IsZero() && tag == SignatureTag(subject)
+}
+
+// CosignTags returns the tags under which cosign stores the signatures, attestations and SBOMs of the manifest d. The
+// tags for a SHA-512 digest are too long to be valid.
+func CosignTags(d Digest) []string {
+	prefix := d.Algorithm() + "-" + d.Hex()
+	return []string{SignatureTag(d), prefix + ".att", prefix + ".sbom"}
+}
+
+// IsCosignTag reports whether tag has one of the forms that [CosignTags] returns.
+func IsCosignTag(tag string) bool {
+	subject := Image{Tag: tag}.TagSubject()
+	return !subject.IsZero() && slices.Contains(CosignTags(subject), tag)
 }
 
 // MarshalText encodes i in the same format as String.

@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 	"net/http"
+	"strings"
 	"testing"
 
 	"github.com/pullonce/pullonce/internal/oci"
@@ -61,9 +62,10 @@ func TestResolveSkipsGetFallbackOnInsufficientScope(t *testing.T) {
 	}
 }
 
-// Some registries reject every HEAD request with 404, so only Docker Hub's response for a signature is final (P7).
+// Some registries reject every HEAD request with 404, so only Docker Hub's response for a cosign tag is final (P7).
 func TestResolveTrusts404OnlyForHubSignature(t *testing.T) {
 	signature := oci.SignatureTag(digestOf([]byte("image")))
+	prefix := strings.TrimSuffix(signature, ".sig")
 	for name, tc := range map[string]struct {
 		host, tag string
 		status    int // of the HEAD request
@@ -71,6 +73,11 @@ func TestResolveTrusts404OnlyForHubSignature(t *testing.T) {
 		wantGets  int
 	}{
 		"signature":      {registryHost, signature, http.StatusNotFound, oci.ErrNotFound, 0},
+		"attestation":    {registryHost, prefix + ".att", http.StatusNotFound, oci.ErrNotFound, 0},
+		"SBOM":           {registryHost, prefix + ".sbom", http.StatusNotFound, oci.ErrNotFound, 0},
+		"other suffix":   {registryHost, prefix + ".v1", http.StatusNotFound, nil, 1},
+		"longer suffix":  {registryHost, prefix + ".v1.att", http.StatusNotFound, nil, 1},
+		"no suffix":      {registryHost, prefix, http.StatusNotFound, nil, 1},
 		"other status":   {registryHost, signature, http.StatusMethodNotAllowed, nil, 1},
 		"other tag":      {registryHost, "1.sig", http.StatusNotFound, nil, 1},
 		"other registry": {cdnHost, signature, http.StatusNotFound, nil, 1},

@@ -41,8 +41,8 @@ func (c *Client) Resolve(
 		if ok {
 			return d, nil, nil
 		}
-	case errors.Is(err, oci.ErrNotFound) && c.IsDockerHub() && oci.IsSignatureTag(ref):
-		// Most images are unsigned, and a GET for each missing signature could use up the pull limit. Other 404s need
+	case errors.Is(err, oci.ErrNotFound) && c.IsDockerHub() && oci.IsCosignTag(ref):
+		// Most images have none of these tags, and a GET for each could use up the pull limit. Other 404s need
 		// confirmation, because cached tags would fail if a registry rejected HEAD with that status.
 		return oci.Descriptor{}, nil, err
 	case !mayAllowGet(err):

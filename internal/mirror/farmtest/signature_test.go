@@ -74,7 +74,8 @@ func TestSignatureIsNotAssumedMissing(t *testing.T) {
 		denied := testfarm.PutImage(t, f, 11209, testfarm.Web, "denied", 2048)
 		wantTagStatus(t, n, "unchecked", http.StatusOK)
 		wantTagStatus(t, n, "signed", http.StatusOK)
-		for _, tag := range []string{"other", signatureTag(signedLater), signatureTag(uncached)} {
+		attestation := "sha256-" + unchecked.Digest.Encoded() + ".att"
+		for _, tag := range []string{"other", attestation, signatureTag(signedLater), signatureTag(uncached)} {
 			wantTagStatus(t, n, tag, http.StatusNotFound)
 		}
 
@@ -91,7 +92,9 @@ func TestSignatureIsNotAssumedMissing(t *testing.T) {
 
 		f.Hub.MustFault(hub.Fault{Do: hub.Refuse})
 		wantTagStatus(t, n, signatureTag(signedLater), http.StatusOK)
-		for _, tag := range []string{"other", signatureTag(unchecked), signatureTag(uncached), signatureTag(denied)} {
+		for _, tag := range []string{
+			"other", attestation, signatureTag(unchecked), signatureTag(uncached), signatureTag(denied),
+		} {
 			wantTagStatus(t, n, tag, http.StatusServiceUnavailable)
 		}
 	})

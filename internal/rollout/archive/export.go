@@ -21,9 +21,6 @@ const (
 	maxWarnings  = 100
 )
 
-// cosignSuffixes are the tag suffixes that cosign uses for signatures, attestations and SBOMs.
-var cosignSuffixes = []string{".sig", ".att", ".sbom"}
-
 // An Export writes one archive. Set the exported fields, add images, and call Write.
 type Export struct {
 	Images   mirror.Images
@@ -248,11 +245,20 @@ func (x *Export) wantedIn(
 }
 
 // addReferrers recursively adds the referrers of the given subjects. It reads them from source and lists them in the
-// archive under repo.
+// archive under repo. If source rejects the referrers API, addReferrers still adds cosign's tags before it returns the
+// rejection.
 func (x *Export) addReferrers(ctx context.Context, repo, source oci.Repository, subjects []oci.Digest) error {
 	var gone []error // a referrers list may include deleted manifests
+	var rejection error
 	for before := len(x.entries); len(subjects) > 0; subjects = subjects[1:] {
-		referrers, err := x.referrersOf(ctx, source, subjects[0])
+		listed, err := x.Images.Referrers(ctx, source, subjects[0])
+		if oci.IsRejection(err) {
+			rejection = err
+		} else if err != nil {
+			return err
+		}
+
+		referrers, err := x.withCosignTags(ctx, source, subjects[0], listed)
 		if err != nil {
 			return err
 		}
@@ -273,21 +279,18 @@ func (x *Export) addReferrers(ctx context.Context, repo, source oci.Repository, 
 		}
 	}
 
-	return errors.Join(gone...)
+	return errors.Join(append(gone, rejection)...)
 }
 
-// referrersOf returns the referrers of d in source, including manifests that cosign attaches by tag.
-func (x *Export) referrersOf(ctx context.Context, source oci.Repository, d oci.Digest) (found []oci.Image, _ error) {
-	listed, err := x.Images.Referrers(ctx, source, d)
-	if err != nil {
-		return nil, err
-	}
+// withCosignTags returns the listed referrers of d, followed by the manifests in source that cosign attaches by tag.
+func (x *Export) withCosignTags(
+	ctx context.Context, source oci.Repository, d oci.Digest, listed []oci.Descriptor,
+) (found []oci.Image, _ error) {
 	for _, referrer := range listed {
 		found = append(found, oci.Image{Digest: referrer.Digest})
 	}
 
-	for _, suffix := range cosignSuffixes {
-		tag := d.Algorithm() + "-" + d.Hex() + suffix
+	for _, tag := range oci.CosignTags(d) {
 		if oci.CheckTag(tag) != nil { // SHA-512 digests exceed the tag length limit
 			continue
 		}

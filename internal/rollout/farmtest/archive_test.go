@@ -415,6 +415,55 @@ func TestExportSinglePlatformKeepsIndexDigest(t *testing.T) {
 	})
 }
 
+// Docker Hub counts manifest GET requests against its pull limit, so an export must not send them for missing tags.
+func TestExportGetsEachManifestOnce(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.RolloutFarm(t, 1)
+		index, err := images.Index(testfarm.RandomImage(t, 9142, "amd64"), testfarm.RandomImage(t, 9143, "arm64"))
+		testfarm.NoError(t, errors.Join(err, index.AddTo(f.Hub, testfarm.Web, "stable")))
+
+		_, warnings := testfarm.ExportFrom(t, f, imageapi.Export{Images: []string{testfarm.WebStable}})
+		if gets := f.Hub.Stats().ManifestGets; gets != 3 || len(warnings) > 0 {
+			t.Errorf("export sent %d manifest GETs, warnings = %q; want 3 and no warnings", gets, warnings)
+		}
+	})
+}
+
+// Some registries, such as nvcr.io, reject the referrers API but serve cosign's tags.
+func TestExportKeepsCosignTagsWithoutReferrers(t *testing.T) {
+	t.Parallel()
+	for status, wantSignatures := range map[int]bool{
+		http.StatusUnauthorized:       true,
+		http.StatusForbidden:          true,
+		http.StatusServiceUnavailable: false, // an outage must not delay the export once for each manifest
+	} {
+		t.Run(http.StatusText(status), func(t *testing.T) {
+			testfarm.Test(t, func(t *testing.T) {
+				f := testfarm.RolloutFarm(t, 1)
+				platform := testfarm.RandomImage(t, 9144, "amd64")
+				index, err := images.Index(platform)
+				testfarm.NoError(t, errors.Join(err, index.AddTo(f.Hub, testfarm.Web, "stable")))
+				put := func(i *images.Image, tag string) error { return i.AddTo(f.Hub, testfarm.Web, tag) }
+				_, indexSignature := sign(t, index, 9145, put)
+				_, platformSignature := sign(t, platform, 9146, put)
+				f.Hub.MustFault(hub.Fault{Kind: hub.Referrers, Do: hub.Status, Status: status})
+
+				archive, warnings := testfarm.ExportFrom(t, f, imageapi.Export{Images: []string{testfarm.WebStable}})
+				if len(warnings) != 1 || !strings.Contains(warnings[0], "may be missing") {
+					t.Errorf("export warnings = %q; want one about missing referrers", warnings)
+				}
+
+				names := testfarm.Untar(t, archive)["index.json"]
+				for _, tag := range []string{indexSignature, platformSignature} {
+					if got := bytes.Contains(names, []byte(tag)); got != wantSignatures {
+						t.Errorf("archive contains %s = %t; want %t", tag, got, wantSignatures)
+					}
+				}
+			})
+		})
+	}
+}
+
 // A private image is exported with the farm's credentials. Importing it does not expose the rest of its repository.
 func TestImportOfPrivateImageKeepsRestOfRepoPrivate(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
