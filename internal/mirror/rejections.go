@@ -179,11 +179,44 @@ func (n *resolver) recordRejection(k cacheKey, r requestAuth, err error) {
 			n.cache.set(k, goneEntry(missingWithCredentials, now))
 		}
 	case known && k.isRepoLink() && !before.Private: // keep the link, as a holder may be rebooting; see stillReadable
+	case known && isFromWarm(k, before):
+		n.cache.set(k, n.afterWarmedRejection(k, before, rejected))
 	case known:
 		if n.upstreams.isOpen(k.repo, before) { // anonymous lookups of private content always fail
 			n.cache.set(k, rejected)
 		}
 	case k.kind == tracker.ResolveTag: // override older entries on other servers
 		n.cache.set(k, rejected)
+	}
+}
+
+// afterWarmedRejection returns the entry that replaces the warmed tag k after an anonymous request was rejected. A
+// warmed tag has its manifest's visibility. If the manifest is private, clients with credentials may still need the
+// tag, so it becomes an ordinary private entry, which stays private even if the manifest becomes public.
+func (n *resolver) afterWarmedRejection(k cacheKey, warmed, rejected entry) entry {
+	manifest, _ := n.cache.get(digestKey(k.repo, warmed.Digest))
+	if manifest.MediaType == "" || n.upstreams.isOpen(k.repo, manifest) {
+		return rejected
+	}
+
+	private := warmed
+	private.MediaType = manifest.MediaType
+	private.Size = manifest.Size
+	return n.cache.stampAfter(private, warmed)
+}
+
+// recheckDenials resolves the tag k again for each client class that has an anonymous rejection on record. Call it when
+// the tag is known to be public or shared. Otherwise, a restored tag would be rejected in the next outage.
+func (n *resolver) recheckDenials(ctx context.Context, k cacheKey) {
+	classes := n.cache.classes(k.repo, k.ref.Tag)
+	classes[k], _ = n.latest(ctx, k, withoutCredentials)
+	if classes[k].isGoneWithCredentials() { // a HEAD request may succeed although policy forbids the download
+		return
+	}
+
+	for class, e := range classes {
+		if e.isAnonymousRejection() {
+			_, _ = n.lookUp(ctx, class, withoutCredentials) // a failure leaves the rejection in place
+		}
 	}
 }

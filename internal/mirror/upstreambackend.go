@@ -249,9 +249,16 @@ func (s upstreamBackend) currentDigest(ctx context.Context) (oci.Digest, error) 
 	if err != nil {
 		return oci.Digest{}, err
 	}
+
 	d, _, err := client.As(upstream.Anonymous()).Resolve(ctx, s.repo.Path, s.ref.Tag, oci.ManifestTypes())
+	isOpen := err == nil
 	if err != nil && client.HasCredentials(s.repo.Path) {
 		d, _, err = client.As(upstream.Farm()).Resolve(ctx, s.repo.Path, s.ref.Tag, oci.ManifestTypes())
+		isOpen = err == nil && s.m.upstreams.isShared(s.repo)
+	}
+
+	if isOpen {
+		s.m.names.recheckDenials(ctx, s.cacheKey)
 	}
 	return d.Digest, explainDenial(s.repo, upstream.TrimRequest(err))
 }

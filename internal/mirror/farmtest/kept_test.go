@@ -7,6 +7,7 @@ import (
 
 	"github.com/pullonce/pullonce/internal/imageapi"
 	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/test/hub"
 	"github.com/pullonce/pullonce/test/testfarm"
 )
 
@@ -97,4 +98,57 @@ func TestKeepWarmTagHidesPrivateDigestDuringOutage(t *testing.T) {
 		m.failUpstream(http.StatusServiceUnavailable)
 		m.wantLatest(public, "", m.Nodes...)
 	}, testfarm.MirrorCredentials)
+}
+
+// A poll that finds a deleted tag again replaces the rejection for clients that accept only some media types too (P15).
+func TestKeepWarmRestoresTagForAllClients(t *testing.T) {
+	inMirrorFarm(t, func(m mirrorFarm) {
+		wantStatus := func(want int) {
+			m.T.Helper()
+			const tag = testfarm.SecretRepo + "/" + testfarm.MirrorTag
+			r := m.Agent.Request(m.T.Context(), http.MethodGet, tag, "Accept", oci.MediaTypeOCIManifest)
+			if r.Status != want {
+				m.T.Errorf("GET with a narrower Accept header = %d; want %d", r.Status, want)
+			}
+		}
+
+		m.keepLatest()
+		testfarm.NoError(m.T, m.Hub.DeleteTag(testfarm.SecretRepo, "latest"))
+		wantStatus(http.StatusNotFound)
+
+		m.Push("latest", "first")
+		time.Sleep(3 * time.Minute)
+
+		m.failUpstream(http.StatusServiceUnavailable)
+		wantStatus(http.StatusOK)
+	})
+}
+
+// A poll only sends a HEAD request, so it must not override a registry policy that rejected the tag (P16).
+func TestKeepWarmTagStaysForbiddenDuringOutage(t *testing.T) {
+	inMirrorFarm(t, func(m mirrorFarm) {
+		m.keepLatest()
+		time.Sleep(testfarm.MirrorTagTTL)
+
+		id := m.Hub.MustFault(hub.Fault{Kind: hub.Manifest, Do: hub.Status, Status: http.StatusPreconditionFailed})
+		m.Want(http.StatusPreconditionFailed, "", testfarm.MirrorTag, m.Agent)
+		testfarm.NoError(m.T, m.Hub.ClearFault(id))
+		time.Sleep(3 * time.Minute)
+
+		m.failUpstream(http.StatusServiceUnavailable)
+		m.wantAnonymousError(testfarm.MirrorTag, m.Nodes...)
+	})
+}
+
+// A poll of a tag that has not been rejected costs one request.
+func TestKeepWarmPollSendsOneRequest(t *testing.T) {
+	inMirrorFarm(t, func(m mirrorFarm) {
+		m.keepLatest()
+		m.Hub.Reset()
+
+		time.Sleep(10 * time.Minute)
+		if heads := m.Hub.Stats().ManifestHeads; heads < 9 || heads > 10 {
+			m.T.Errorf("the upstream received %d HEAD requests in 10 minutes; want 9 or 10", heads)
+		}
+	})
 }
