@@ -5,6 +5,7 @@ import (
 	"context"
 	"fmt"
 	"io"
+	"iter"
 	"slices"
 	"time"
 
@@ -84,8 +85,9 @@ func (c Images) NeedsCredentials(ctx context.Context, image oci.Image) bool {
 	return m.backendFor(ctx, k).repository() == repo
 }
 
-// Current queries the upstream or the catalog for the current digest of a tag. It ignores pins, and leaves the tag
-// cache unchanged. It returns oci.ErrDenied when the farm's own credential cannot read the tag.
+// Current queries the upstream or the catalog for the current digest of a tag. It ignores pins, and updates the
+// tag cache only to replace an outdated rejection. It returns oci.ErrDenied when the farm's own credential cannot read
+// the tag.
 func (c Images) Current(ctx context.Context, repo oci.Repository, tag string) (oci.Digest, error) {
 	return c.m.backendFor(ctx, manifestKey(repo, oci.Reference{Tag: tag}, nil)).currentDigest(ctx)
 }
@@ -429,21 +431,43 @@ func (c Images) RemoveRepoLink(repo oci.Repository, d oci.Digest) {
 	c.m.served.recent.Remove(repo)
 }
 
-// RevokePublicAccess marks the blob or manifest d as private in repo, unless d belongs to a pinned image. This node
-// treats d as private until the upstream serves it anonymously again. If this node is a server, it immediately checks
-// in the background whether d is still public, because other images may need d during a later outage.
-func (c Images) RevokePublicAccess(ctx context.Context, repo oci.Repository, d oci.Digest) {
+// RetainRepoLink keeps the link between repo and the blob or manifest d while one of the images that use d is removed.
+// If makePrivate is true, this node treats d as private until the upstream serves it anonymously again. If this node is
+// a server, it immediately checks in the background whether d is still public, because other images may need d during a
+// later outage.
+func (c Images) RetainRepoLink(ctx context.Context, repo oci.Repository, d oci.Digest, makePrivate bool) {
 	if c.m.cfg.IsHosted(repo) {
 		return
 	}
 
-	isPinned := c.m.policy.IsPinned(repo, d)
 	for _, k := range []cacheKey{digestKey(repo, d), blobKey(repo, d)} {
 		// Check even a private or removed link, which may be a copy from a server that ran the command first.
-		if c.m.cache.keepLink(k, !isPinned) && c.m.cfg.Server {
+		if c.m.cache.keepLink(k, makePrivate) && c.m.cfg.Server {
 			_, _ = c.m.requests.join(ctx, "check "+k.String(), func(ctx context.Context) (any, error) {
 				return c.m.names.resolve(ctx, k, withoutCredentials)
 			})
+		}
+	}
+}
+
+// RestorePublicAccess looks up, without credentials, each of an image's manifests and blobs that this node has marked
+// as private. Lookups with credentials accept such a mark, so anonymous clients could otherwise not read the part
+// during an outage. It does nothing unless the image itself is public or shared, and stops if the upstream is
+// unavailable.
+func (c Images) RestorePublicAccess(ctx context.Context, image oci.Image, parts iter.Seq[oci.Digest]) {
+	repo := image.Repository
+	if !c.m.upstreams.wasOpen(digestKey(repo, image.Digest)) {
+		return
+	}
+
+	for d := range parts {
+		for _, k := range []cacheKey{digestKey(repo, d), blobKey(repo, d)} {
+			if e, _ := c.m.cache.get(k); e.Gone || c.m.upstreams.isOpen(repo, e) {
+				continue
+			}
+			if _, err := c.m.names.lookUp(ctx, k, withoutCredentials); isOutage(err) {
+				return
+			}
 		}
 	}
 }

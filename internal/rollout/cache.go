@@ -131,8 +131,8 @@ func (c *cache) list(ctx context.Context, also oci.Image) ([]imageapi.Image, err
 }
 
 // remove deletes an image and its tags from this node's cache. parts lists the image's manifests and blobs. A part
-// stays on disk if another image uses it. Such a part is marked private if an image in the same repository uses it, and
-// is unlinked from the repository if only images in other repositories do.
+// stays on disk if another image uses it. If only images in other repositories use such a part, it is unlinked from the
+// repository. Otherwise, it is marked private unless it belongs to a public or shared image that this node protects.
 func (c *cache) remove(ctx context.Context, image oci.Image, parts []oci.Digest) error {
 	defer c.deps.Images.PauseCopies()()
 
@@ -141,13 +141,14 @@ func (c *cache) remove(ctx context.Context, image oci.Image, parts []oci.Digest)
 		return err
 	}
 
+	staysOpen := c.partsOfProtectedOpenImages(ctx, image.Repository, parts)
 	c.deps.Images.ForgetTags(image)
 	c.deps.Images.RemoveRepoLink(image.Repository, image.Digest)
 	for _, d := range parts {
 		if unlinked[d] || d == image.Digest {
 			c.deps.Images.RemoveRepoLink(image.Repository, d)
 		} else {
-			c.deps.Images.RevokePublicAccess(ctx, image.Repository, d)
+			c.deps.Images.RetainRepoLink(ctx, image.Repository, d, !staysOpen[d])
 		}
 	}
 
@@ -156,6 +157,26 @@ func (c *cache) remove(ctx context.Context, image oci.Image, parts []oci.Digest)
 		errs = append(errs, c.deps.Images.Remove(image.Repository, d))
 	}
 	return errors.Join(errs...)
+}
+
+// partsOfProtectedOpenImages returns the manifests and blobs of the public or shared images in repo that this node
+// protects from eviction. It ignores an image that is among the removed digests, which a container may still be
+// running, unless that image is pinned.
+func (c *cache) partsOfProtectedOpenImages(
+	ctx context.Context, repo oci.Repository, removed []oci.Digest,
+) map[oci.Digest]bool {
+	parts := map[oci.Digest]bool{}
+	for g := range c.warmer.currentTasks() {
+		isRemoved := slices.Contains(removed, g.image.Digest) && !g.pinned
+		if g.image.Repository != repo || isRemoved || c.deps.Images.NeedsCredentials(ctx, g.image) {
+			continue
+		}
+
+		for d := range c.storedContent(ctx, g.image.Digest).sizes {
+			parts[d] = true
+		}
+	}
+	return parts
 }
 
 // unusedByOthers returns two subsets of parts. The first holds the manifests and blobs that no other image or task on

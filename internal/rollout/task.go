@@ -166,6 +166,9 @@ func (wr *Warmer) attempt(ctx context.Context, t *task) bool {
 	}
 
 	err := fetch(ctx, t)
+	if err == nil {
+		wr.deps.Images.RestorePublicAccess(ctx, t.target.image, maps.Keys(t.state().content.sizes))
+	}
 	if ctx.Err() != nil {
 		return false
 	}

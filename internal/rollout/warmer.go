@@ -220,6 +220,7 @@ func (wr *Warmer) check(ctx context.Context, images []oci.Image, platforms []str
 			return err
 		}
 
+		wr.deps.Images.RestorePublicAccess(ctx, image, maps.Keys(c.sizes)) // a finished task does not run again
 		maps.Copy(sizes, c.sizes)
 		for _, part := range []imagePart{mainPart, attestationsPart, signaturesPart} {
 			wr.retryNow(g.withPart(part))
