@@ -96,8 +96,8 @@ endif
 DAYS  ?= 100
 FIRST ?= 1
 .PHONY: random-days
-random-days: ## simulate twelve hosts with random fault injection, for longer than make test does
-	$(GO_TEST) -count=1 -timeout 0 ./test/randomday -first $(FIRST) -seeds $(DAYS) -episodes 6
+random-days: ## run the random fault tests and the model test of operators' commands, for longer than make test does
+	$(GO_TEST) -count=1 -timeout 0 ./test/randomday -first $(FIRST) -seeds $(DAYS) -episodes 6 -rounds 30
 
 # FUZZ_SECONDS=60    time for each fuzz test
 # PKG=./registryapi  only the packages in and below these directories
@@ -167,7 +167,7 @@ RACE_TEST = $(GO_TEST) -race -cpu 1 -timeout 30m
 race: ## test the packages with shared state, and one random day, under the race detector; needs a C compiler
 	$(RACE_TEST) $(RACE_PACKAGES)
 	$(RACE_TEST) ./ring -run Concurrent
-	$(RACE_TEST) ./test/randomday -seeds 1
+	$(RACE_TEST) ./test/randomday -run RandomFaults -seeds 1
 
 # Heavy tests and full sizes would take hours under the race detector.
 .PHONY: race-all

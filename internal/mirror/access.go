@@ -128,8 +128,16 @@ func awaitRateLimit(ctx context.Context, err error, deadline time.Time) bool {
 	return sleep.For(ctx, wait) == nil
 }
 
-// decide makes all access decisions for upstream content (P6). It returns the entry for k if the content is public or
-// shared, the upstream accepts the caller's credentials, or the caller has a p2pengine grant.
+// decide makes all access decisions for upstream content (P6). It returns the entry for k if the caller may read it:
+//
+//   - Any client may read content that the farm has recorded as public or shared. lookUpOpen looks it up without client
+//     credentials.
+//   - A client whose credentials the upstream accepts for the repository may also read its private content.
+//   - A caller with a p2pengine grant needs no credentials of its own, because an operator requested the image.
+//
+// Only a grant or a successful logIn leads to a lookup withCredentials, which can return private content: directly for
+// a grant, and otherwise through lookUpPrivate. Outside decide, manifestOfTag uses such a lookup after the tag was
+// authorized, and [Images] uses them for operators. The model in test/randomday/oracle_test.go checks the results.
 func (a *accessControl) decide(ctx context.Context, caller auth.Caller, k cacheKey) (e entry, err error) {
 	if e, ok := a.names.cached(k, withoutCredentials); ok {
 		return e, nil

@@ -50,7 +50,11 @@ var promises = []string{
 const promisesHeader = `# Promises and their tests
 
 A test is listed here if its doc comment mentions the promise, for example "(P5)". To regenerate this file, run
-` + "`make generate`.\n"
+` + "`make generate`." + `
+
+The [model test's oracle](https://github.com/pullonce/pullonce/blob/main/test/randomday/oracle_test.go) states P6, P7,
+P15 and P16 as rules for each pull, for any combination of operators' commands, outages and changes at the registry.
+`
 
 func TestPromiseListIsCompleteAndUpToDate(t *testing.T) {
 	files, err := parseTree(os.DirFS("../.."))

@@ -214,7 +214,7 @@ func (d *day) report(seed uint64) {
 		events[max(0, len(events)-maxEvents):],
 		[]string{
 			"The seed determines the faults but not goroutine scheduling. To reproduce the failure, run:",
-			fmt.Sprintf("go test ./test/randomday -seed %d -episodes %d -count 10", seed, *episodes),
+			fmt.Sprintf("go test ./test/randomday -run RandomFaults -seed %d -episodes %d -count 10", seed, *episodes),
 		},
 	)
 	d.t.Errorf("run with random seed %d violated the farm's guarantees %d times; want 0:\n%s",

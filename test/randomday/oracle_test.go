@@ -1,0 +1,335 @@
+package randomday
+
+import (
+	"maps"
+	"slices"
+	"time"
+)
+
+// This file is the oracle of the model test. It describes what a pull may return, given the events in a repository's
+// story. Read it together with "When a registry fails" and "Commands and registry changes" in docs/failures.md. Each
+// exception is marked with the name that it has on that page.
+
+// An outcome is what must happen to a request for one part of an image.
+type outcome string
+
+const (
+	served  outcome = "served"
+	refused outcome = "refused"
+	either  outcome = "served or refused"
+)
+
+// verdict returns the outcome of a pull's request for one part of v. The first rule that applies decides.
+func (m *model) verdict(pull step, v *version, p part) outcome {
+	user := pull.user
+	byDigest := pull.version > 0 || m.pinned != nil
+
+	switch {
+	case slices.Contains(v.blocked, p):
+		return refused
+	case m.farm.hasUplink && byDigest && user == anonymous && m.wasJustOpened(): // exception: just made public
+		return either
+	case m.farm.hasUplink && m.mayRead(user):
+		return served
+	case !m.mayRead(user) && !m.isExposed(v, p):
+		return refused
+	case v.available:
+		return served
+	}
+	return either
+}
+
+// tagAnswers returns the versions to which the tag may resolve. The result contains nil if the tag may be refused. A
+// tag that resolves to a version is then subject to that version's verdict.
+func (m *model) tagAnswers(user string) versionSet {
+	switch {
+	case m.pinned != nil:
+		return only(m.pinned)
+	case m.farm.hasUplink && m.mayRead(user):
+		return only(m.tagged)
+	case m.farm.hasUplink:
+		return only(nil)
+	case user == reader:
+		return m.lastSeen.with(m.seenWithCredentials)
+	}
+	return m.lastSeen
+}
+
+// isOpen reports whether the repository is public or shared.
+func (m *model) isOpen() bool {
+	return m.visibility == public || (m.isShared && m.visibility == private)
+}
+
+func (m *model) wasJustOpened() bool { return m.isOpen() && time.Since(m.lastClosed) < time.Minute }
+
+func (m *model) mayRead(user string) bool { return m.isOpen() || user == reader }
+
+// isExposed reports whether the farm may remember a part of v as public or shared.
+func (m *model) isExposed(v *version, p part) bool {
+	if p != baseLayer {
+		return v.exposed
+	}
+	return m.baseStaysShared || slices.ContainsFunc(m.versions, func(other *version) bool { return other.exposed })
+}
+
+// A model holds the state of one repository at the registry, and what the farm may know about it.
+type model struct {
+	farm     *conditions
+	isShared bool // the farm's configuration lists the repository as shared
+
+	visibility visibility
+	lastClosed time.Time // when the repository was last neither public nor shared
+	versions   []*version
+	tagged     *version // nil if the tag does not exist
+
+	pinned *version
+	isKept bool // the tag has a keep rule
+
+	// lastSeen holds the candidates for the last answer that the farm received for the tag. It has several elements if
+	// the model cannot know whether the farm saw a change.
+	lastSeen            versionSet
+	seenWithCredentials versionSet // answers that apply only to clients with credentials
+	seenBeforePolls     versionSet // answers that only the keep rule's polls have replaced
+
+	baseStaysShared bool // see removed
+}
+
+// conditions describes the faults that affect all repositories.
+type conditions struct {
+	hasUplink         bool
+	serversOff        int
+	hasReplacedServer bool
+}
+
+func (c *conditions) hasQuorum() bool { return c.serversOff <= servers/2 }
+
+// A visibility specifies who may read a repository at the registry.
+type visibility string
+
+const (
+	public    visibility = "public"
+	private   visibility = "private"   // the farm's credentials and the reader's
+	exclusive visibility = "exclusive" // only the reader's credentials
+)
+
+// A version is one image in a repository.
+type version struct {
+	image
+
+	blocked   []part
+	exposed   bool // it has been public or shared with the uplink up, since it was pushed or removed
+	available bool // the farm has all its parts, and knows that they are public or shared
+	warm      bool // a warm-up job protects it
+	mayBeKept bool // the keep rule may point to it
+}
+
+// A versionSet is a set of answers for a tag. The element nil stands for a denial, or for no answer.
+type versionSet map[*version]bool
+
+func only(v *version) versionSet { return versionSet{v: true} }
+
+func (s versionSet) with(other versionSet) versionSet {
+	union := versionSet{}
+	maps.Copy(union, s)
+	maps.Copy(union, other)
+	return union
+}
+
+// The remaining methods update the model after an event.
+
+// visibilityChanged records a change of the repository's visibility at the registry.
+func (m *model) visibilityChanged(v visibility) {
+	if !m.isOpen() {
+		m.lastClosed = time.Now()
+	}
+	m.visibility = v
+}
+
+// timePassed accounts for what the farm may have done in the background.
+func (m *model) timePassed() {
+	if !m.farm.hasUplink {
+		return
+	}
+
+	for _, v := range m.versions {
+		v.exposed = v.exposed || m.isOpen()
+		v.available = v.available && (m.isOpen() || !m.isShared) // exception: unreadable shared repository
+	}
+
+	if m.isKept {
+		m.mayHaveSeenTag()
+		if target := m.keepTarget(); target != nil {
+			target.mayBeKept = true
+		}
+	}
+
+	isWarm := func(v *version) bool { return v.warm }
+	if m.isKept || m.pinned != nil || slices.ContainsFunc(m.versions, isWarm) {
+		m.farmMayHaveRead()
+	}
+}
+
+func (m *model) keepTarget() *version {
+	if m.pinned != nil {
+		return m.pinned
+	}
+	return m.tagged
+}
+
+// polled records that the keep rule, if any, has had time to poll the tag and to preload the result.
+func (m *model) polled() {
+	mayPoll := m.isKept && m.pinned == nil && m.farm.hasUplink && m.farm.hasQuorum()
+	if !mayPoll || !m.isOpen() || m.tagged == nil || m.tagged.blocked != nil {
+		return
+	}
+
+	for _, v := range m.versions {
+		v.mayBeKept = v == m.tagged
+	}
+	if m.seenWithCredentials != nil { // exception: formerly private
+		return
+	}
+
+	m.seenBeforePolls = m.seenBeforePolls.with(m.lastSeen)
+	m.lastSeen = only(m.tagged)
+	m.tagged.available = true
+}
+
+// sawTag records that the farm asked the registry for the tag on behalf of all clients.
+func (m *model) sawTag() {
+	m.lastSeen = only(nil)
+	if m.isOpen() {
+		m.lastSeen = only(m.tagged)
+	}
+	m.seenBeforePolls = nil
+}
+
+// mayHaveSeenTag records that a keep rule, a failed command or a client with credentials may have asked for the tag.
+func (m *model) mayHaveSeenTag() {
+	m.lastSeen = m.lastSeen.with(only(m.tagged))
+	if !m.isOpen() { // exception: unnoticed withdrawal
+		m.lastSeen[nil] = true
+	}
+}
+
+// farmMayHaveRead records that the farm may have used its own credentials.
+func (m *model) farmMayHaveRead() {
+	if m.visibility == private {
+		m.credentialsMayHaveRead()
+	}
+}
+
+// credentialsMayHaveRead records that the farm may have marked parts as private (exception: formerly private).
+func (m *model) credentialsMayHaveRead() {
+	if m.isOpen() || !m.farm.hasUplink {
+		return
+	}
+
+	m.seenWithCredentials = m.seenWithCredentials.with(versionSet{nil: true, m.tagged: true})
+	for _, v := range m.versions {
+		v.available = false
+	}
+}
+
+// pulled records a pull. complete is the version of which an agent received every part, or nil.
+func (m *model) pulled(byTag bool, user string, complete *version) {
+	if !m.farm.hasUplink {
+		return
+	}
+
+	switch {
+	case !byTag || m.pinned != nil:
+	case user == reader && (!m.isOpen() || m.tagged == nil):
+		m.mayHaveSeenTag()
+	default:
+		m.sawTag()
+	}
+
+	if user == reader {
+		m.credentialsMayHaveRead()
+	}
+	if complete != nil && m.isOpen() && (user == anonymous || m.seenWithCredentials == nil) {
+		complete.available = true
+	}
+}
+
+// warmed records that all running hosts have preloaded v.
+func (m *model) warmed(v *version, byTag bool) {
+	v.warm = true
+	v.available = v.available || (m.farm.hasUplink && m.isOpen())
+
+	switch {
+	case !byTag:
+	case m.isOpen() && m.pinned == nil:
+		m.sawTag()
+	default:
+		m.mayHaveSeenTag()
+	}
+}
+
+// pinnedTo records that the tag was pinned to v.
+func (m *model) pinnedTo(v *version) {
+	if m.pinned != nil && m.pinned != v {
+		m.pinned.warm = false
+	}
+	m.pinned = v
+	m.lastSeen = m.lastSeen.with(only(v)) // exception: ended pin or keep rule
+
+	v.available = v.available || (m.farm.hasUplink && m.isOpen())
+	v.mayBeKept = v.mayBeKept || m.isKept
+}
+
+// keptVersionReleased records that the keep rule no longer supplies its digest (exception: ended pin or keep rule).
+func (m *model) keptVersionReleased() { m.lastSeen = m.lastSeen.with(m.seenBeforePolls) }
+
+// unkept records that the keep rule was removed.
+func (m *model) unkept() {
+	m.isKept = false
+	m.keptVersionReleased()
+	for _, v := range m.versions {
+		v.mayBeKept = false
+	}
+}
+
+// blocked records that v was blocked. An incomplete block could not read the index.
+func (m *model) blocked(v *version, incomplete bool) {
+	v.blocked = []part{index, manifest}
+	if incomplete {
+		v.blocked = []part{index}
+	}
+
+	v.warm = false
+	if m.pinned == v {
+		m.pinned = nil
+	}
+	if v.mayBeKept {
+		m.keptVersionReleased()
+	}
+}
+
+// removed records that v was removed from all running hosts.
+func (m *model) removed(v *version) {
+	v.available = false
+	v.warm = false
+	v.exposed = v.exposed && m.farm.serversOff > 0 // exception: missed removal
+
+	if m.lastSeen[v] {
+		m.lastSeen[nil] = true
+	}
+
+	// Exception: removal in a shared repository.
+	m.baseStaysShared = m.baseStaysShared || m.isShared
+
+	// Exception: common layer.
+	canRecheck := m.farm.hasUplink && m.isOpen() && m.farm.serversOff == 0 && !m.farm.hasReplacedServer
+	for _, other := range m.versions {
+		other.available = other.available && (canRecheck || m.isProtected(other))
+	}
+}
+
+// isProtected reports whether the hosts certainly protect v from eviction.
+func (m *model) isProtected(v *version) bool {
+	isRival := func(other *version) bool { return other != v && other.mayBeKept }
+	isKept := v.mayBeKept && !slices.ContainsFunc(m.versions, isRival)
+	return v.warm || v == m.pinned || isKept
+}
