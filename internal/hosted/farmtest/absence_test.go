@@ -62,7 +62,8 @@ func TestPushIgnoresRemovedServer(t *testing.T) {
 			testfarm.HostedAt(t, n, "absence/app").PushSmallImage(12802+uint64(i), "1")
 
 			s, err := n.Catalog()
-			if want := "add servers, or lower catalog.expect"; len(s.Voters) != 2 || !strings.Contains(s.Problem, want) {
+			want := "add servers, or lower catalog.expect"
+			if len(s.Voters) != 2 || !strings.Contains(s.Problem, want) {
 				t.Errorf("catalog status on %s = %+v, %v; want 2 voters and the advice %q", n.Name(), s, err, want)
 			}
 			if got := n.Metric("p2pd_catalog_voters"); got != 3 {
