@@ -453,7 +453,7 @@ func (c Images) RetainRepoLink(ctx context.Context, repo oci.Repository, d oci.D
 // RestorePublicAccess looks up, without credentials, each of an image's manifests and blobs that this node has marked
 // as private. Lookups with credentials accept such a mark, so anonymous clients could otherwise not read the part
 // during an outage. It does nothing unless the image itself is public or shared, and stops if the upstream is
-// unavailable.
+// unavailable or slow.
 func (c Images) RestorePublicAccess(ctx context.Context, image oci.Image, parts iter.Seq[oci.Digest]) {
 	repo := image.Repository
 	if !c.m.upstreams.wasOpen(digestKey(repo, image.Digest)) {
@@ -465,7 +465,11 @@ func (c Images) RestorePublicAccess(ctx context.Context, image oci.Image, parts 
 			if e, _ := c.m.cache.get(k); e.Gone || c.m.upstreams.isOpen(repo, e) {
 				continue
 			}
-			if _, err := c.m.names.lookUp(ctx, k, withoutCredentials); isOutage(err) {
+
+			waiting, cancel := context.WithTimeoutCause(ctx, timing.StaleWait, errSlow)
+			_, err := c.m.names.lookUp(waiting, k, withoutCredentials)
+			cancel()
+			if isOutage(err) {
 				return
 			}
 		}

@@ -206,8 +206,9 @@ func (n *resolver) afterWarmedRejection(k cacheKey, warmed, rejected entry) entr
 }
 
 // recheckDenials resolves the tag k again for each client class that has an anonymous rejection on record. Call it when
-// the tag is known to be public or shared. Otherwise, a restored tag would be rejected in the next outage.
-func (n *resolver) recheckDenials(ctx context.Context, k cacheKey) {
+// the tag is known to be public or shared, and to have the given media type. Otherwise, a restored tag would be
+// rejected in the next outage. It skips classes that do not accept the type, which the upstream may reject every time.
+func (n *resolver) recheckDenials(ctx context.Context, k cacheKey, mediaType string) {
 	classes := n.cache.classes(k.repo, k.ref.Tag)
 	classes[k], _ = n.latest(ctx, k, withoutCredentials)
 	if classes[k].isGoneWithCredentials() { // a HEAD request may succeed although policy forbids the download
@@ -215,7 +216,7 @@ func (n *resolver) recheckDenials(ctx context.Context, k cacheKey) {
 	}
 
 	for class, e := range classes {
-		if e.isAnonymousRejection() {
+		if e.isAnonymousRejection() && (class == k || class.accepts(mediaType)) {
 			_, _ = n.lookUp(ctx, class, withoutCredentials) // a failure leaves the rejection in place
 		}
 	}

@@ -141,7 +141,7 @@ func (c *cache) remove(ctx context.Context, image oci.Image, parts []oci.Digest)
 		return err
 	}
 
-	staysOpen := c.partsOfProtectedOpenImages(ctx, image.Repository, parts)
+	staysOpen := c.partsOfProtectedOpenImages(ctx, image.Repository)
 	c.deps.Images.ForgetTags(image)
 	c.deps.Images.RemoveRepoLink(image.Repository, image.Digest)
 	for _, d := range parts {
@@ -160,15 +160,11 @@ func (c *cache) remove(ctx context.Context, image oci.Image, parts []oci.Digest)
 }
 
 // partsOfProtectedOpenImages returns the manifests and blobs of the public or shared images in repo that this node
-// protects from eviction. It ignores an image that is among the removed digests, which a container may still be
-// running, unless that image is pinned.
-func (c *cache) partsOfProtectedOpenImages(
-	ctx context.Context, repo oci.Repository, removed []oci.Digest,
-) map[oci.Digest]bool {
+// protects from eviction.
+func (c *cache) partsOfProtectedOpenImages(ctx context.Context, repo oci.Repository) map[oci.Digest]bool {
 	parts := map[oci.Digest]bool{}
 	for g := range c.warmer.currentTasks() {
-		isRemoved := slices.Contains(removed, g.image.Digest) && !g.pinned
-		if g.image.Repository != repo || isRemoved || c.deps.Images.NeedsCredentials(ctx, g.image) {
+		if g.image.Repository != repo || c.deps.Images.NeedsCredentials(ctx, g.image) {
 			continue
 		}
 

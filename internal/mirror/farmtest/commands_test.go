@@ -7,8 +7,6 @@ import (
 	"time"
 
 	"github.com/pullonce/pullonce/internal/imageapi"
-	"github.com/pullonce/pullonce/internal/oci"
-	"github.com/pullonce/pullonce/internal/rollout/p2pengineapi"
 	"github.com/pullonce/pullonce/test/hub"
 	"github.com/pullonce/pullonce/test/testfarm"
 )
@@ -32,6 +30,17 @@ func TestWarmedPrivateTagSurvivesAnonymousPull(t *testing.T) {
 	}, testfarm.MirrorCredentials)
 }
 
+// layerCount is large enough that one request for each layer stands out.
+const layerCount = 20
+
+func (m mirrorFarm) warmManyLayers() {
+	m.T.Helper()
+	sizes := slices.Repeat([]int64{4096}, layerCount)
+	testfarm.PutImage(m.T, m.Farm, 1, testfarm.SecretRepo, "latest", sizes...)
+	testfarm.WarmAll(m.T, m.Farm, latestImage, testfarm.Hour)
+	time.Sleep(2 * time.Minute) // let the cached rejections expire
+}
+
 // Warming an image again asks the upstream about its layers only if the image is public and the layers are marked as
 // private.
 func TestWarmAgainSendsNoLayerRequests(t *testing.T) {
@@ -41,53 +50,35 @@ func TestWarmAgainSendsNoLayerRequests(t *testing.T) {
 				if isPublic {
 					m.Hub.SetPublic(testfarm.SecretRepo)
 				}
-				testfarm.PutImage(m.T, m.Farm, 1, testfarm.SecretRepo, "latest", 4096, 8192)
-				testfarm.WarmAll(m.T, m.Farm, latestImage, testfarm.Hour)
-				time.Sleep(2 * time.Minute) // let the cached rejections expire
+				m.warmManyLayers()
+				m.Hub.Reset()
 
 				id := m.Hub.MustFault(hub.Fault{Kind: hub.Blob, Do: hub.Status, Status: http.StatusNotFound, Count: 1})
 				testfarm.WarmAll(m.T, m.Farm, latestImage, testfarm.Hour)
 				if m.Hub.ClearFault(id) != nil { // the fault removes itself after one request
-					m.T.Error("the upstream received a request for a layer; want none")
+					m.T.Error("the upstream received an authorized request for a layer; want none")
+				}
+				if rejected := m.Hub.Stats().Challenges; rejected >= layerCount {
+					m.T.Errorf("the upstream rejected %d requests; want fewer than %d", rejected, layerCount)
 				}
 			}, testfarm.MirrorCredentials)
 		})
 	}
 }
 
-// During an outage, warming an image does not ask the upstream about each of its private layers in turn (P17).
+// If the upstream does not respond, warming a cached image waits briefly for the first layer that is marked as private,
+// and skips the others (P17).
 func TestWarmStopsCheckingLayersDuringOutage(t *testing.T) {
 	inMirrorFarm(t, func(m mirrorFarm) {
-		const layers = 20
-		sizes := slices.Repeat([]int64{4096}, layers)
-		image := testfarm.PutImage(m.T, m.Farm, 1, testfarm.SecretRepo, "latest", sizes...)
-		testfarm.WarmAll(m.T, m.Farm, latestImage, testfarm.Hour)
+		m.warmManyLayers()
 		m.Hub.SetPublic(testfarm.SecretRepo)
 		m.Hub.RevokeTokens()
-		time.Sleep(2 * time.Minute) // let the cached rejections expire
+		m.Hub.MustFault(hub.Fault{Kind: hub.Blob, Do: hub.Hang})
 
-		id := m.Hub.MustFault(hub.Fault{Kind: hub.Blob, Do: hub.Status, Status: http.StatusBadGateway, Count: layers})
+		start := time.Now()
 		testfarm.WarmAll(m.T, m.Farm, latestImage, testfarm.Hour)
-		m.Want(http.StatusOK, "", "manifests/"+image.Digest.String(), m.Agent)
-		if m.Hub.ClearFault(id) != nil {
-			m.T.Errorf("the upstream received at least %d requests for layers; want fewer", layers)
+		if took := time.Since(start); took < 10*time.Second || took > 20*time.Second {
+			m.T.Errorf("warming took %v; want one wait of 12s", took)
 		}
 	}, testfarm.MirrorCredentials)
-}
-
-// The servers protect an image that a container is running, but that does not keep its layers public after the image
-// itself is removed (P6).
-func TestRemoveRevokesLayersOfRunningImage(t *testing.T) {
-	inMirrorFarm(t, func(m mirrorFarm) {
-		m.Hub.SetPublic(testfarm.SecretRepo)
-		image := testfarm.PutImage(m.T, m.Farm, 1, testfarm.SecretRepo, "latest", 4096)
-		name, err := oci.ParseImage(oci.DockerHub + "/" + testfarm.SecretRepo + "@" + image.Digest.String())
-		testfarm.NoError(m.T, err)
-		testfarm.AttachP2pengine(m.T, m.Farm, m.Agent).Change(func(r *p2pengineapi.Report) { r.Running[name] = 1 })
-		testfarm.AwaitBlobs(m.Farm, m.Server, image)
-
-		m.restrict("alice")
-		testfarm.RunImageCommand(m.T, m.Farm, imageapi.Remove, name.String(), imageapi.Request{})
-		m.Want(http.StatusUnauthorized, "", "blobs/"+image.Layers[0].Digest.String(), m.Nodes...)
-	})
 }

@@ -140,10 +140,18 @@ func TestKeepWarmTagStaysForbiddenDuringOutage(t *testing.T) {
 	})
 }
 
-// A poll of a tag that has not been rejected costs one request.
+// A poll costs one request, even if the registry has rejected a client that does not accept the tag's media type.
 func TestKeepWarmPollSendsOneRequest(t *testing.T) {
 	inMirrorFarm(t, func(m mirrorFarm) {
 		m.keepLatest()
+
+		// The registry rejects the HEAD request, and the GET request that confirms the result.
+		m.Hub.MustFault(hub.Fault{Kind: hub.Manifest, Do: hub.Status, Status: http.StatusNotFound, Count: 2})
+		const tag = testfarm.SecretRepo + "/" + testfarm.MirrorTag
+		r := m.Agent.Request(m.T.Context(), http.MethodGet, tag, "Accept", oci.MediaTypeDockerManifest)
+		if r.Status != http.StatusNotFound {
+			m.T.Fatalf("GET with a non-matching Accept header = %d; want 404", r.Status)
+		}
 		m.Hub.Reset()
 
 		time.Sleep(10 * time.Minute)
