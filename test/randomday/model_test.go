@@ -66,13 +66,12 @@ func TestModelHoldsForRandomStories(t *testing.T) {
 	}
 }
 
-// TestModelStoryFlag runs the story in the -story flag. Unlike in TestModelStories, a command may have another result
-// than the story specifies.
+// TestModelStoryFlag runs the story in the -story flag.
 func TestModelStoryFlag(t *testing.T) {
 	if *storyFlag == "" {
 		t.Skip("no -story flag")
 	}
-	testfarm.Test(t, func(t *testing.T) { startWorld(t, *onlySeed).runStory(*storyFlag, t.Logf) })
+	testfarm.Test(t, func(t *testing.T) { startWorld(t, *onlySeed).runStory(*storyFlag) })
 }
 
 // A world is a farm, its registry and the repositories whose stories it takes part in.
@@ -165,12 +164,14 @@ func (w *world) runRound(random *rand.Rand) {
 	time.Sleep(spreadTime)
 }
 
-// runStory runs a story of the form "REPOSITORY: STEP; STEP". It calls onError if a command fails or
-// succeeds unexpectedly.
-func (w *world) runStory(text string, onError func(format string, args ...any)) {
-	name, text, _ := strings.Cut(text, ":")
-	story, err := parseStory(text)
+// runStory runs a story of the form "REPOSITORY: STEP; STEP".
+func (w *world) runStory(text string) {
+	name, steps, _ := strings.Cut(text, ":")
+	story, err := parseStory(steps)
 	testfarm.NoError(w.t, err)
+	if len(story) == 0 {
+		w.t.Fatalf("story %q has no steps; want the form REPOSITORY: STEP; STEP", text)
+	}
 
 	r := w.addRepository(name)
 	for i, s := range story {
@@ -178,7 +179,7 @@ func (w *world) runStory(text string, onError func(format string, args ...any)) 
 			continue
 		}
 		if err := r.perform(s); (err != nil) != s.fails {
-			onError("step %d of %s, %q, returned %v", i+1, name, s, err)
+			w.t.Errorf("step %d of %s, %q, returned %v; want an error only for a step that \"fails\"", i+1, name, s, err)
 		}
 		time.Sleep(spreadTime)
 	}

@@ -323,23 +323,27 @@ func (r *repository) resolveTag(s step) *version {
 			want = r.verdict(s, answer, index)
 		}
 
-		if want != served && s.want != served {
+		if want != served {
 			allowed = append(allowed, "an error")
 			isAllowed = isAllowed || got == refused
 		}
-		if want != refused && s.want != refused {
+		if want != refused {
 			allowed = append(allowed, fmt.Sprint("v", answer.number))
 			isAllowed = isAllowed || v == answer
 		}
 	}
 
+	result := fmt.Sprintf("%d %.200s", reply.Status, reply.Body)
+	if v != nil {
+		result = fmt.Sprint("v", v.number)
+	}
+
 	if !isAllowed {
-		result := fmt.Sprintf("%d %.200s", reply.Status, reply.Body)
-		if v != nil {
-			result = fmt.Sprint("v", v.number)
-		}
 		slices.Sort(allowed)
 		r.fail("GET tag = %s; want one of %q", result, slices.Compact(allowed))
+	}
+	if got != cmp.Or(s.want, got) {
+		r.fail("GET tag = %s; want it to be %s", result, s.want)
 	}
 	return v
 }

@@ -46,7 +46,7 @@ func TestModelStories(t *testing.T) {
 			testfarm.Test(t, func(t *testing.T) {
 				w := startWorld(t, 1)
 				for _, story := range stories {
-					w.runStory(story, t.Fatalf)
+					w.runStory(story)
 				}
 			})
 		})
