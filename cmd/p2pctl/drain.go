@@ -26,10 +26,11 @@ func newNodeDrain(a *app) *cobra.Command {
 		Long: `p2pctl node drain takes a node out of service. NAME defaults to this host's node. Exit
 code 0 means that the host can be shut down safely.
 
-An agent only needs to finish its transfers. A server first hands over its role as a catalog
-voter and its hosted images to the other live servers. If too few servers are available, the
-command fails with an explanation, and the node stays in service. The command never waits
-for an offline host to come back.
+An agent only needs to finish its transfers. A server first hands over its catalog duties and
+its hosted images to the other live servers. One of three voters keeps its vote unless a spare
+server can replace it. If too few servers are available, the command fails with an
+explanation, and the node stays in service. The command never waits for an offline host to
+come back.
 
 A drained node still serves its own host's container engine. It returns to service when
 p2pd restarts, or when you use --cancel. To update the kernel on all hosts, run this on one

@@ -225,10 +225,10 @@ func (c *Catalog) problem(r *replica, s Status, working int) string {
 			working, len(s.Voters))
 	case c.cfg.Expect >= 3: // warn only if the farm is meant to have three or more servers
 		if name := c.members.drainedServer(); name != "" {
-			return "the catalog has fewer than 3 voters while " + name + " is drained, " +
+			return "fewer than 3 voters are in service while " + name + " is drained, " +
 				"so pushes will fail if another server is lost"
 		}
-		return "the catalog has fewer than 3 voters, so pushes will fail if one server is lost: " +
+		return "fewer than 3 voters are in service, so pushes will fail if one server is lost: " +
 			"start any stopped servers, add servers, or lower catalog.expect"
 	}
 	return ""

@@ -39,7 +39,8 @@ var warningKinds = [...]warningKind{
 	},
 	{adminapi.WarnCatalogReplica, "do not delete that server's data, and do not stop any other server"},
 	{adminapi.WarnVersion, "upgrade the older hosts, one minor version at a time"},
-	{adminapi.WarnQuorum, "start p2pd on these servers, or check the network between them and this host"},
+	{adminapi.WarnQuorum, "start p2pd on these servers, or check the network between them and this host; " +
+		"`p2pctl catalog` also lists drained voters, which can restore the quorum too"},
 	{adminapi.WarnNetwork, "check this host's own network first, and " + member.FirewallAdvice},
 	{adminapi.WarnServers, "start a server"},
 	{adminapi.WarnUnreachable, unreachableAdvice},

@@ -401,7 +401,7 @@ func (us *Store) DiskUsage() eviction.Usage {
 	return eviction.Usage{Hosted: reserved, Unwritten: reserved - written}
 }
 
-// Candidates implements eviction.Pool. Uploads are never evicted to make room for cached blobs.
+// Candidates implements eviction.Pool. Uploads are never evicted, but see Reserve.
 func (us *Store) Candidates() []eviction.Candidate { return nil }
 
 // Evict implements eviction.Pool.

@@ -21,7 +21,7 @@ import (
 )
 
 const (
-	// voteTimeout is how long to wait for the catalog leader to reassign this server's vote.
+	// voteTimeout is how long to wait for the other servers to form a quorum without this server.
 	voteTimeout  = 15 * time.Second
 	pollInterval = 100 * time.Millisecond
 )
@@ -147,8 +147,8 @@ func (d *Drainer) run(ctx context.Context) {
 	d.setProgress(Progress{Failed: err.Error()})
 }
 
-// drain takes this node out of service. It leaves the ring and, on a server, hands over the Raft vote and replicas. It
-// then waits up to Deps.Grace for transfers to finish.
+// drain takes this node out of service. It leaves the ring and, on a server, hands over its catalog duties and
+// replicas. It then waits up to Deps.Grace for transfers to finish.
 func (d *Drainer) drain(ctx context.Context) error {
 	if err := d.deps.Leave(ctx); err != nil {
 		return err
@@ -164,8 +164,8 @@ func (d *Drainer) drain(ctx context.Context) error {
 	return nil
 }
 
-// handOver moves this server's Raft vote and hosted blobs to other servers. It moves the vote first, so that quorum
-// survives if this server crashes during the long copy.
+// handOver moves this server's hosted blobs to other servers. It first waits until the catalog no longer needs this
+// server, so that quorum survives if this server crashes during the long copy.
 func (d *Drainer) handOver(ctx context.Context) error {
 	if err := d.awaitQuorum(ctx); err != nil {
 		return err
