@@ -216,7 +216,6 @@ func (w *world) changeFarm(s step) bool {
 	case "replace":
 		w.CutPower(n)
 		w.hosts[s.host] = w.Replace(n, w.AddHost(), w.configure)
-		w.hasReplacedServer = true
 	default:
 		return false
 	}
@@ -230,8 +229,11 @@ func (w *world) changeFarm(s step) bool {
 	for _, r := range w.repositories {
 		r.story = append(r.story, s)
 		r.timePassed()
-		if s.verb == "wait" {
+		switch s.verb {
+		case "wait":
 			r.polled()
+		case "replace":
+			r.serverReplaced()
 		}
 	}
 	return true

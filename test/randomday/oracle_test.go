@@ -96,9 +96,8 @@ type model struct {
 
 // conditions describes the faults that affect all repositories.
 type conditions struct {
-	hasUplink         bool
-	serversOff        int
-	hasReplacedServer bool
+	hasUplink  bool
+	serversOff int
 }
 
 func (c *conditions) hasQuorum() bool { return c.serversOff <= servers/2 }
@@ -121,6 +120,8 @@ type version struct {
 	available bool // the farm has all its parts, and knows that they are public or shared
 	warm      bool // a warm-up job protects it
 	mayBeKept bool // the keep rule may point to it
+
+	predatesServer bool // it was pushed before a server was replaced, which may therefore lack its manifests
 }
 
 // A versionSet is a set of answers for a tag. The element nil stands for a denial, or for no answer.
@@ -318,12 +319,20 @@ func (m *model) removed(v *version) {
 	}
 
 	// Exception: removal in a shared repository.
-	m.baseStaysShared = m.baseStaysShared || m.isShared
+	m.baseStaysShared = m.baseStaysShared || (m.isShared && len(m.versions) > 1)
 
 	// Exception: common layer.
-	canRecheck := m.farm.hasUplink && m.isOpen() && m.farm.serversOff == 0 && !m.farm.hasReplacedServer
+	canRecheck := m.farm.hasUplink && m.isOpen() && m.farm.serversOff == 0
 	for _, other := range m.versions {
-		other.available = other.available && (canRecheck || m.isProtected(other))
+		isRechecked := canRecheck && !other.predatesServer
+		other.available = other.available && (isRechecked || m.isProtected(other))
+	}
+}
+
+// serverReplaced records that a server was replaced by one with an empty disk.
+func (m *model) serverReplaced() {
+	for _, v := range m.versions {
+		v.predatesServer = true
 	}
 }
 
