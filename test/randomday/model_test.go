@@ -179,7 +179,7 @@ func (w *world) runStory(text string) {
 			continue
 		}
 		if err := r.perform(s); (err != nil) != s.fails {
-			w.t.Errorf("step %d of %s, %q, returned %v; want an error only for a step that \"fails\"", i+1, name, s, err)
+			w.t.Errorf("step %d of %s, %q, returned %v; want an error only with the word fails", i+1, name, s, err)
 		}
 		time.Sleep(spreadTime)
 	}
