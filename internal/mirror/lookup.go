@@ -316,7 +316,9 @@ func (n *resolver) cacheEntry(k cacheKey, e entry) entry {
 // be served during an outage (P15).
 func (n *resolver) lastKnown(ctx context.Context, k cacheKey, r requestAuth) (entry, bool) {
 	e, ok := n.latest(ctx, k, r)
-	if kept, isNewer := n.keptAfter(ctx, k, r, e.stampTime()); isNewer {
+	// Anonymous rejections never replace a private entry, so they may be more recent than a keep rule's update.
+	isPrivate := !ok && e.Private && !e.Gone && !isFromWarm(k, e)
+	if kept, isNewer := n.keptAfter(ctx, k, r, e.stampTime()); isNewer && !isPrivate {
 		e = kept
 		ok = true
 	}

@@ -16,6 +16,7 @@ func TestModelStories(t *testing.T) {
 			"team/kept: push; keep; delete; pull; outage; pull refused; pull refused host4; uplink",
 			"team/unpinned: push; pin; unpin; delete; pull; outage; pull refused; pull refused host4; uplink",
 			"team/opened: private; push; warm; public; delete; pull; wait; pull v1; outage; pull refused; uplink",
+			"team/reverted: push; pull; private; push; keep; revert v1; wait; pull; outage; pull refused; uplink",
 			"shared/warmed: private; push; warm; delete; pull; outage; pull refused host4; uplink",
 		},
 		"restored tag": {
