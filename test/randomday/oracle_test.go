@@ -66,10 +66,14 @@ func (m *model) mayRead(user string) bool { return m.isOpen() || user == reader 
 
 // isExposed reports whether the farm may remember a part of v as public or shared.
 func (m *model) isExposed(v *version, p part) bool {
-	if p != baseLayer {
+	hasExposedBlobs := func(v *version) bool { return v.exposed || v.hasUnlistedBlobs }
+	switch p {
+	case index, manifest:
 		return v.exposed
+	case baseLayer:
+		return m.baseStaysShared || slices.ContainsFunc(m.versions, hasExposedBlobs)
 	}
-	return m.baseStaysShared || slices.ContainsFunc(m.versions, func(other *version) bool { return other.exposed })
+	return hasExposedBlobs(v)
 }
 
 // A model holds the state of one repository at the registry, and what the farm may know about it.
@@ -92,6 +96,7 @@ type model struct {
 	seenBeforePolls     versionSet // answers that only the keep rule's polls have replaced
 
 	baseStaysShared bool // see removed
+	hasMixedLinks   bool // some hosts may remember a part as public while others have marked it as private
 }
 
 // conditions describes the faults that affect all repositories.
@@ -121,7 +126,10 @@ type version struct {
 	warm      bool // a warm-up job protects it
 	mayBeKept bool // the keep rule may point to it
 
-	predatesServer bool // it was pushed before a server was replaced, which may therefore lack its manifests
+	hasManifest      bool // the farm has cached the manifest that lists its blobs
+	hasUnlistedBlobs bool // the farm has cached its blobs as public, possibly without that manifest
+	wasDisplaced     bool // the tag or a pin has moved away while the keep rule may have stayed at this version
+	predatesServer   bool // it was pushed before a server was replaced, which may therefore lack its manifests
 }
 
 // A versionSet is a set of answers for a tag. The element nil stands for a denial, or for no answer.
@@ -148,6 +156,9 @@ func (m *model) visibilityChanged(v visibility) {
 
 // timePassed accounts for what the farm may have done in the background.
 func (m *model) timePassed() {
+	for _, v := range m.versions {
+		v.wasDisplaced = v.mayBeKept && (v.wasDisplaced || v != m.keepTarget())
+	}
 	if !m.farm.hasUplink {
 		return
 	}
@@ -192,8 +203,13 @@ func (m *model) polled() {
 	}
 
 	m.seenBeforePolls = m.seenBeforePolls.with(m.lastSeen)
-	m.lastSeen = only(m.tagged)
 	m.tagged.available = true
+	if m.tagged.wasDisplaced { // exception: unchanged poll
+		m.lastSeen = m.lastSeen.with(only(m.tagged))
+		delete(m.lastSeen, nil)
+		return
+	}
+	m.lastSeen = only(m.tagged)
 }
 
 // sawTag records that the farm asked the registry for the tag on behalf of all clients.
@@ -229,6 +245,15 @@ func (m *model) credentialsMayHaveRead() {
 	m.seenWithCredentials = m.seenWithCredentials.with(versionSet{nil: true, m.tagged: true})
 	for _, v := range m.versions {
 		v.available = false
+		m.hasMixedLinks = m.hasMixedLinks || v.exposed
+	}
+}
+
+// servedPart records that a client received one part of v.
+func (m *model) servedPart(v *version, p part) {
+	v.hasManifest = v.hasManifest || p == manifest
+	if p != index && v.exposed && !v.hasManifest { // exception: uncached manifest
+		v.hasUnlistedBlobs = true
 	}
 }
 
@@ -249,7 +274,9 @@ func (m *model) pulled(byTag bool, user string, complete *version) {
 	if user == reader {
 		m.credentialsMayHaveRead()
 	}
-	if complete != nil && m.isOpen() && (user == anonymous || m.seenWithCredentials == nil) {
+
+	mayStayPrivate := m.hasMixedLinks || (user != anonymous && m.seenWithCredentials != nil)
+	if complete != nil && m.isOpen() && !mayStayPrivate {
 		complete.available = true
 	}
 }
@@ -257,6 +284,7 @@ func (m *model) pulled(byTag bool, user string, complete *version) {
 // warmed records that all running hosts have preloaded v.
 func (m *model) warmed(v *version, byTag bool) {
 	v.warm = true
+	v.hasManifest = true
 	v.available = v.available || (m.farm.hasUplink && m.isOpen())
 
 	switch {
@@ -313,6 +341,8 @@ func (m *model) removed(v *version) {
 	v.available = false
 	v.warm = false
 	v.exposed = v.exposed && m.farm.serversOff > 0 // exception: missed removal
+	v.hasUnlistedBlobs = v.hasUnlistedBlobs && !v.hasManifest
+	v.hasManifest = false
 
 	if m.lastSeen[v] {
 		m.lastSeen[nil] = true

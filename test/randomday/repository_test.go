@@ -300,7 +300,11 @@ func (r *repository) pull(s step) {
 		}
 		if got == refused {
 			complete = nil
-		} else if reply.Sum != v.digests[p].Hex() {
+			continue
+		}
+
+		r.servedPart(v, p)
+		if reply.Sum != v.digests[p].Hex() {
 			r.fail("GET %s of v%d returned data with the digest %s", p, v.number, reply.Sum)
 		}
 	}
