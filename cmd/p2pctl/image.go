@@ -257,7 +257,8 @@ func newImageRemove(a *app) *cobra.Command {
 		Example: "  p2pctl image rm team/web:stable",
 		Long: `p2pctl image rm removes an image, unless it is pinned. Layers that other images need are kept.
 
-A cached image is deleted from all hosts, and the next pull fetches it from the upstream.
+A cached image is deleted from all hosts, and the next pull fetches it from the upstream. The
+servers may also download a public image again if a container has used it in the past day.
 
 An imported image is removed together with its pin, and its tag is looked up in the upstream
 registry again.

@@ -169,7 +169,12 @@ func (s *server) RemoveCached(
 		return nil, err
 	}
 
-	if _, err := s.Sync(ctx, &rolloutpb.SyncRequest{}); err != nil { // drop stale jobs that would refetch the image
+	// Stop the image's tasks first, because they would keep its layers public and fetch it again. Do not wait for the
+	// catalog replica instead, because a pull could meanwhile copy the image to a host that has already removed it.
+	for _, d := range append(digests, image.Digest) {
+		s.warmer.removed.Add(image.ByDigest().At(d))
+	}
+	if _, err := s.Sync(ctx, &rolloutpb.SyncRequest{}); err != nil {
 		return nil, err
 	}
 	return &rolloutpb.RemoveCachedReply{}, s.cache.remove(ctx, image, digests)

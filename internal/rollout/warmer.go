@@ -9,16 +9,22 @@ import (
 	"slices"
 	"strings"
 	"sync"
+	"time"
 
 	"github.com/pullonce/pullonce/internal/farm/member"
 	"github.com/pullonce/pullonce/internal/imageapi"
 	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/internal/support/chans"
+	"github.com/pullonce/pullonce/internal/support/recent"
 	"github.com/pullonce/pullonce/ring"
 )
 
 // maxFetches is how many blobs a node fetches for the plan concurrently.
 const maxFetches = 16
+
+// removalTTL is how long a server ignores the running-image records of an image that was removed from its cache. It
+// gives the local catalog replica ample time to apply the removal.
+const removalTTL = 10 * time.Minute
 
 // A Warmer fetches the images that the plan requires on this node, and protects them from eviction. On a server, it
 // also keeps pinned images and images that are running anywhere in the farm. New hosts can then pull those images even
@@ -30,6 +36,9 @@ type Warmer struct {
 	wake     chan struct{} // signals that the tasks may need updating
 	fetches  chan struct{} // semaphore of size maxFetches
 	changed  *signal       // broadcasts when the tasks or their states have changed
+
+	// removed holds the digests of recently removed images, including each platform's digest. See removalTTL.
+	removed *recent.Set[oci.Image]
 
 	updating sync.Mutex // serializes update and reserve
 
@@ -45,6 +54,7 @@ func newWarmer(e *env, pins *Pins) *Warmer {
 		wake:     make(chan struct{}, 1),
 		fetches:  make(chan struct{}, maxFetches),
 		changed:  newSignal(),
+		removed:  recent.NewSet[oci.Image](removalTTL),
 	}
 	wr.update()
 	return wr
@@ -79,7 +89,8 @@ func (wr *Warmer) serverTargets(p *imagePlan, self member.Member) []target {
 	platforms := map[string]bool{wr.cfg.Platform: true}
 	v := wr.deps.Catalog.Local()
 	for r, until := range runningImages(v) {
-		if !expired(until) && p.Blocks.checkImage(wr.deps.Store.PeekManifest, r.image) == nil {
+		isCurrent := !expired(until) && !wr.removed.Has(r.image)
+		if isCurrent && p.Blocks.checkImage(wr.deps.Store.PeekManifest, r.image) == nil {
 			all = append(all, target{image: r.image, platforms: r.platform, running: true})
 			platforms[r.platform] = true
 		}

@@ -6,9 +6,11 @@ import (
 	"slices"
 	"sync"
 	"testing"
+	"time"
 
 	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/internal/rollout/p2pengineapi"
+	"github.com/pullonce/pullonce/internal/support/sleep"
 	"github.com/pullonce/pullonce/test/images"
 )
 
@@ -37,6 +39,8 @@ func AttachP2pengine(t *testing.T, f *Farm, n *Node) *ScriptedP2pengine {
 			ctx, cancel := context.WithCancel(t.Context())
 			if orders, err := client.EngineOrders(ctx, e.nextReport(cancel)); err == nil {
 				e.Change(func(*p2pengineapi.Report) { e.Orders = orders })
+			} else {
+				_ = sleep.For(ctx, time.Second) // the node may be restarting
 			}
 			cancel()
 		}
