@@ -86,7 +86,7 @@ func (c Images) NeedsCredentials(ctx context.Context, image oci.Image) bool {
 }
 
 // Current queries the upstream or the catalog for the current digest of a tag. It ignores pins, and updates the
-// tag cache only to replace an outdated rejection. It returns oci.ErrDenied when the farm's own credential cannot read
+// tag cache only to replace an outdated denial. It returns oci.ErrDenied when the farm's own credential cannot read
 // the tag.
 func (c Images) Current(ctx context.Context, repo oci.Repository, tag string) (oci.Digest, error) {
 	return c.m.backendFor(ctx, manifestKey(repo, oci.Reference{Tag: tag}, nil)).currentDigest(ctx)

@@ -205,10 +205,12 @@ func (n *resolver) afterWarmedRejection(k cacheKey, warmed, rejected entry) entr
 	return n.cache.stampAfter(private, warmed)
 }
 
-// recheckDenials resolves the tag k again for each client class that has an anonymous rejection on record. Call it when
-// the tag is known to be public or shared, and to have the given media type. Otherwise, a restored tag would be
-// rejected in the next outage. It skips classes that do not accept the type, which the upstream may reject every time.
-func (n *resolver) recheckDenials(ctx context.Context, k cacheKey, mediaType string) {
+// recheckDenials resolves the tag k again for each client class whose entry would deny anonymous clients in the next
+// outage. Call it when the tag is known to be public or shared, and to resolve to the current manifest.
+//
+// It skips classes that do not accept the manifest's type, which the upstream may reject every time. It also skips a
+// private entry for another digest, because the pin and rollback commands need the digest that hosts last pulled.
+func (n *resolver) recheckDenials(ctx context.Context, k cacheKey, current oci.Descriptor) {
 	classes := n.cache.classes(k.repo, k.ref.Tag)
 	classes[k], _ = n.latest(ctx, k, withoutCredentials)
 	if classes[k].isGoneWithCredentials() { // a HEAD request may succeed although policy forbids the download
@@ -216,8 +218,10 @@ func (n *resolver) recheckDenials(ctx context.Context, k cacheKey, mediaType str
 	}
 
 	for class, e := range classes {
-		if e.isAnonymousRejection() && (class == k || class.accepts(mediaType)) {
-			_, _ = n.lookUp(ctx, class, withoutCredentials) // a failure leaves the rejection in place
+		wasPrivate := e.Digest == current.Digest && !n.upstreams.isOpen(k.repo, e) && !isFromWarm(class, e)
+		isDenied := e.isAnonymousRejection() || wasPrivate
+		if isDenied && (class == k || class.accepts(current.MediaType)) {
+			_, _ = n.lookUp(ctx, class, withoutCredentials) // a failure leaves the entry in place
 		}
 	}
 }

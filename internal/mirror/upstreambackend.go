@@ -258,7 +258,7 @@ func (s upstreamBackend) currentDigest(ctx context.Context) (oci.Digest, error) 
 	}
 
 	if isOpen {
-		s.m.names.recheckDenials(ctx, s.cacheKey, d.MediaType)
+		s.m.names.recheckDenials(ctx, s.cacheKey, d)
 	}
 	return d.Digest, explainDenial(s.repo, upstream.TrimRequest(err))
 }

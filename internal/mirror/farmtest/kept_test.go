@@ -2,11 +2,13 @@ package farmtest
 
 import (
 	"net/http"
+	"strconv"
 	"testing"
 	"time"
 
 	"github.com/pullonce/pullonce/internal/imageapi"
 	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/node"
 	"github.com/pullonce/pullonce/test/hub"
 	"github.com/pullonce/pullonce/test/testfarm"
 )
@@ -140,6 +142,22 @@ func TestKeepWarmTagStaysForbiddenDuringOutage(t *testing.T) {
 	})
 }
 
+// Polls of a shared tag do not look it up again, although its record is marked as needing credentials.
+func TestKeepWarmPollSkipsSharedTag(t *testing.T) {
+	inMirrorFarm(t, func(m mirrorFarm) {
+		manifest := m.Push("latest", "shared")
+		testfarm.RunImageCommand(m.T, m.Farm, imageapi.SetKeep, latestImage, imageapi.Request{})
+		time.Sleep(testfarm.MirrorTagTTL)
+		m.wantLatest(manifest, "", m.Nodes...)
+		m.Hub.Reset()
+
+		time.Sleep(10 * time.Minute)
+		if heads := m.Hub.Stats().ManifestHeads; heads < 9 || heads > 10 {
+			m.T.Errorf("the upstream served %d HEAD requests in 10 minutes; want 9 or 10", heads)
+		}
+	}, testfarm.MirrorCredentials, func(c *node.Config) { share(t, c, testfarm.SecretRepo) })
+}
+
 // A poll costs one request, even if the registry has rejected a client that does not accept the tag's media type.
 func TestKeepWarmPollSendsOneRequest(t *testing.T) {
 	inMirrorFarm(t, func(m mirrorFarm) {
@@ -157,6 +175,46 @@ func TestKeepWarmPollSendsOneRequest(t *testing.T) {
 		time.Sleep(10 * time.Minute)
 		if heads := m.Hub.Stats().ManifestHeads; heads < 9 || heads > 10 {
 			m.T.Errorf("the upstream received %d HEAD requests in 10 minutes; want 9 or 10", heads)
+		}
+	})
+}
+
+// pullWhileAnonymousFails pulls the tag "latest" with credentials while the upstream rejects anonymous requests with the
+// given status. The farm then records the tag as private.
+func (m mirrorFarm) pullWhileAnonymousFails(status int, want string) {
+	m.T.Helper()
+	time.Sleep(testfarm.MirrorTagTTL)
+	id := m.Hub.MustFault(hub.Fault{Anonymous: true, Do: hub.Status, Status: status, Wait: time.Second})
+	m.wantLatest(want, "alice", m.Agent)
+	testfarm.NoError(m.T, m.Hub.ClearFault(id))
+}
+
+// A poll corrects the record of a public tag that briefly needed credentials (P15).
+func TestKeepWarmTagBecomesPublicAgain(t *testing.T) {
+	for _, status := range []int{http.StatusUnauthorized, http.StatusForbidden, http.StatusTooManyRequests} {
+		t.Run(strconv.Itoa(status), func(t *testing.T) {
+			inMirrorFarm(t, func(m mirrorFarm) {
+				m.pullWhileAnonymousFails(status, m.keepLatest())
+				time.Sleep(3 * time.Minute)
+				kept := m.moveKeptTag()
+
+				m.failUpstream(http.StatusServiceUnavailable)
+				m.wantLatest(kept, "", m.Nodes...)
+			})
+		})
+	}
+}
+
+// A poll that corrects a private record must not change its digest, because pin chooses the version that hosts pulled.
+func TestKeepWarmPollKeepsPulledDigest(t *testing.T) {
+	inMirrorFarm(t, func(m mirrorFarm) {
+		pulled := m.keepLatest()
+		m.pullWhileAnonymousFails(http.StatusUnauthorized, pulled)
+		m.moveKeptTag()
+
+		pinned := testfarm.RunImageCommand(m.T, m.Farm, imageapi.SetPin, latestImage, imageapi.Request{})
+		if got := "manifests/" + pinned.Images[0].Name.Digest.String(); got != pulled {
+			m.T.Errorf("pin chose %s; want the pulled version, %s", got, pulled)
 		}
 	})
 }

@@ -413,3 +413,17 @@ func rejectionTime(t *testing.T, n *testfarm.Node, path string) time.Duration {
 	}
 	return r.Took
 }
+
+// During an outage, an agent serves the newest digest of a private tag that any host has pulled (P15).
+func TestPrivateTagUsesNewestDigestDuringOutage(t *testing.T) {
+	inMirrorFarm(t, func(m mirrorFarm) {
+		m.wantLatest(m.Push("latest", "older"), "alice", m.Agent)
+		time.Sleep(testfarm.MirrorTagTTL)
+		newer := m.Push("latest", "newer")
+		m.wantLatest(newer, "alice", m.Server)
+
+		m.failUpstream(http.StatusServiceUnavailable)
+		time.Sleep(testfarm.MirrorTagTTL)
+		m.wantLatest(newer, "alice", m.Agent)
+	})
+}
