@@ -130,6 +130,44 @@ func TestDepartedVoterIsReportedAsRemoved(t *testing.T) {
 	})
 }
 
+// A returning server becomes ready when the other voters count it again. Until then, its error identifies one of them.
+func TestDepartedVoterIsReadyOnceListed(t *testing.T) {
+	withSeeds(t, 4, func(t *testing.T, n *fakeNetwork) {
+		all := n.startExpectingThree(3)
+		leader, follower, departed := all[0], all[1], all[2]
+		departed.leave()
+
+		// Start the server when the follower's next poll is furthest away.
+		n.waitFor(time.Minute, "the follower to poll the leader", func() bool {
+			return time.Since(follower.catalog.members.repliedAt(leader.id)) <= 50*time.Millisecond
+		})
+		departed.start()
+
+		n.waitFor(time.Minute, "Ready to identify the follower", func() bool {
+			return strings.Contains(fmt.Sprint(departed.catalog.Ready()), "server "+follower.id+" has not noticed")
+		})
+		n.waitReady(departed)
+		if got := follower.catalog.Servers(); len(got) != 3 {
+			t.Errorf("Servers() on %s = %v after %s became ready; want all 3", follower.id, got, departed.id)
+		}
+	})
+}
+
+func TestDepartedVoterIsReadyWithoutFollower(t *testing.T) {
+	for name, disable := range map[string]func(*fakeNode){"down": (*fakeNode).crash, "draining": (*fakeNode).drain} {
+		t.Run(name, func(t *testing.T) {
+			withSeeds(t, 2, func(t *testing.T, n *fakeNetwork) {
+				all := n.startExpectingThree(3)
+				all[2].leave()
+
+				disable(all[1])
+				all[2].start()
+				n.waitReady(all[2])
+			})
+		})
+	}
+}
+
 func TestDepartedVoterStaysHiddenAfterElection(t *testing.T) {
 	withSeeds(t, 2, func(t *testing.T, n *fakeNetwork) {
 		all := n.startExpectingThree(3)

@@ -69,12 +69,13 @@ func (c *Catalog) checkReady(ctx context.Context) error {
 	}
 
 	own := replies[c.cfg.Node]
-	isOwn := func(s *catalogpb.Server) bool { return hostsReplica(own, s) && !s.GetDeparted() }
+	isOwn := func(s *catalogpb.Server) bool { return hostsReplica(own, s) }
 	isListed := slices.ContainsFunc(servers, isOwn) && slices.ContainsFunc(replies[leader].GetServers(), isOwn)
 	if !isListed || own.GetLast() < replies[leader].GetCommit() {
 		return errCatchingUp
 	}
 
+	isOwnDeparted := func(s *catalogpb.Server) bool { return isOwn(s) && s.GetDeparted() }
 	working := 0
 	workingVoters := 0
 	voters := 0
@@ -93,6 +94,11 @@ func (c *Catalog) checkReady(ctx context.Context) error {
 		isInSync := reply.GetLeader() == leader && configurationOf(reply.GetServers()) == configurationOf(servers)
 		if s.GetVoter() && !isInSync {
 			return errors.New("a change of catalog voters is in progress")
+		}
+
+		// A voter that still treats this server as departed could not hand over its hosted blobs to it in a drain.
+		if s.GetVoter() && slices.ContainsFunc(reply.GetServers(), isOwnDeparted) {
+			return fmt.Errorf("server %s has not noticed yet that this server is back", c.members.nameOf(s.GetNode()))
 		}
 	}
 

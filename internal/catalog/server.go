@@ -70,13 +70,16 @@ func (c *Catalog) hello() *catalogpb.HelloReply {
 		reply.LastTerm = r.lastTerm()
 	}
 
+	for _, s := range reply.GetServers() {
+		s.Departed = c.voters.hasDeparted(s)
+	}
+
 	if r.isLeader() { // only the leader polls all servers
 		replies := c.members.recentReplies()
 		for _, s := range reply.GetServers() {
 			s.Silent = s.GetRaft() != r.name && !hostsReplica(replies[s.GetNode()], s)
 			s.Problem = replies[s.GetNode()].GetProblem()
 			s.Draining = replies[s.GetNode()].GetDraining()
-			s.Departed = c.voters.hasDeparted(s)
 		}
 	}
 

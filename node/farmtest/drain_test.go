@@ -136,6 +136,24 @@ func TestDrainAllowsRollingRestart(t *testing.T) {
 	t.Run("without a spare", func(t *testing.T) { checkRollingRestart(t, 3) })
 }
 
+// A server is ready only once the next server can hand over its hosted blobs to it. The other servers learn at
+// different times that it has returned, so the test varies the downtime.
+func TestDrainSucceedsOncePreviousIsReady(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.Start(t, testfarm.Options{Servers: 3})
+		testfarm.HostedAt(t, f.Nodes[0], "rolling/base").PushSmallImage(13310, "latest")
+
+		for i := range 12 {
+			n := f.Nodes[i%len(f.Nodes)]
+			drain(t, f, n, n)
+			n.Stop()
+			time.Sleep(20*time.Second + time.Duration(i)*700*time.Millisecond)
+			n.Start()
+			f.AwaitReady(n)
+		}
+	})
+}
+
 func checkRollingRestart(t *testing.T, servers int) {
 	testfarm.Test(t, func(t *testing.T) {
 		f, engines, stop := startBusyFarm(t, servers, 810_000)
