@@ -81,8 +81,9 @@ type world struct {
 	t    *testing.T
 	seed uint64
 
-	hosts        []*testfarm.Node // servers first; a replacement keeps the position
-	off          []int            // positions of the servers that are off
+	hosts        []*testfarm.Node                    // servers first; a replacement keeps the position
+	off          []int                               // positions of the servers that are off
+	engines      map[int]*testfarm.ScriptedP2pengine // by the agent's position
 	outageID     string
 	repositories []*repository
 
@@ -101,6 +102,11 @@ func startWorld(t *testing.T, seed uint64) *world {
 		Change:  func(_ int, c *node.Config) { w.configure(c) },
 	})
 	w.hosts = slices.Clone(w.Nodes)
+
+	w.engines = map[int]*testfarm.ScriptedP2pengine{}
+	for i := servers; i < modelHosts; i++ {
+		w.engines[i] = testfarm.AttachP2pengine(t, w.Farm, w.hosts[i])
+	}
 	return w
 }
 
@@ -146,7 +152,7 @@ func (w *world) runRound(random *rand.Rand) {
 		case !ok:
 		case s.verb == "pull":
 			pulls = append(pulls, func() { _ = r.perform(s) })
-		case s.isRegistryChange():
+		case s.isRegistryChange(), s.verb == "run":
 			_ = r.perform(s)
 		default:
 			w.commands++
@@ -164,8 +170,8 @@ func (w *world) runRound(random *rand.Rand) {
 	time.Sleep(spreadTime)
 }
 
-// runStory runs a story of the form "REPOSITORY: STEP; STEP".
-func (w *world) runStory(text string) {
+// runStory runs a story of the form "REPOSITORY: STEP; STEP", and returns its repository.
+func (w *world) runStory(text string) *repository {
 	name, steps, _ := strings.Cut(text, ":")
 	story, err := parseStory(steps)
 	testfarm.NoError(w.t, err)
@@ -183,6 +189,7 @@ func (w *world) runStory(text string) {
 		}
 		time.Sleep(spreadTime)
 	}
+	return r
 }
 
 // changeFarm performs a step that affects all repositories. It returns false if s is another kind of step.

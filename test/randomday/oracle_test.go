@@ -86,14 +86,16 @@ type model struct {
 	versions   []*version
 	tagged     *version // nil if the tag does not exist
 
-	pinned *version
-	isKept bool // the tag has a keep rule
+	pinned     *version
+	isKept     bool // the tag has a keep rule
+	mayLackJob bool // a block may have deleted the keep rule's job, which a later poll creates again
 
 	// lastSeen holds the candidates for the last answer that the farm received for the tag. It has several elements if
 	// the model cannot know whether the farm saw a change.
 	lastSeen            versionSet
 	seenWithCredentials versionSet // answers that apply only to clients with credentials
 	seenBeforePolls     versionSet // answers that only the keep rule's polls have replaced
+	pinnedWhilePrivate  versionSet // answers that an anonymous denial may not replace
 
 	baseStaysShared bool // see removed
 	hasMixedLinks   bool // some hosts may remember a part as public while others have marked it as private
@@ -125,6 +127,7 @@ type version struct {
 	available bool // the farm has all its parts, and knows that they are public or shared
 	warm      bool // a warm-up job protects it
 	mayBeKept bool // the keep rule may point to it
+	isRunning bool // a host reports a container, so the servers may fetch it at any time
 
 	hasManifest      bool // the farm has cached the manifest that lists its blobs
 	hasUnlistedBlobs bool // the farm has cached its blobs as public, possibly without that manifest
@@ -169,14 +172,11 @@ func (m *model) timePassed() {
 	}
 
 	if m.isKept {
-		m.mayHaveSeenTag()
-		if target := m.keepTarget(); target != nil {
-			target.mayBeKept = true
-		}
+		m.mayHavePolled()
 	}
 
-	isWarm := func(v *version) bool { return v.warm }
-	if m.isKept || m.pinned != nil || slices.ContainsFunc(m.versions, isWarm) {
+	isWanted := func(v *version) bool { return v.warm || v.isRunning }
+	if m.isKept || m.pinned != nil || slices.ContainsFunc(m.versions, isWanted) {
 		m.farmMayHaveRead()
 	}
 }
@@ -186,6 +186,24 @@ func (m *model) keepTarget() *version {
 		return m.pinned
 	}
 	return m.tagged
+}
+
+// mayHavePolled records that the keep rule may have polled the tag.
+func (m *model) mayHavePolled() {
+	target := m.keepTarget()
+	if target == nil {
+		return
+	}
+
+	// Exception: unnoticed withdrawal. A rule that moves to a formerly public version overrides an earlier denial.
+	mayMove := !m.isCertainlyKept(target) && target.exposed
+	if m.isOpen() || mayMove {
+		m.lastSeen = m.lastSeen.with(only(m.tagged))
+	}
+	if !m.isOpen() {
+		m.lastSeen[nil] = true
+	}
+	target.mayBeKept = true
 }
 
 // polled records that the keep rule, if any, has had time to poll the tag and to preload the result.
@@ -198,30 +216,43 @@ func (m *model) polled() {
 	for _, v := range m.versions {
 		v.mayBeKept = v == m.tagged
 	}
-	if m.seenWithCredentials != nil { // exception: formerly private
-		return
-	}
+	m.mayLackJob = false
 
 	m.seenBeforePolls = m.seenBeforePolls.with(m.lastSeen)
-	m.tagged.available = true
-	if m.tagged.wasDisplaced { // exception: unchanged poll
-		m.lastSeen = m.lastSeen.with(only(m.tagged))
-		delete(m.lastSeen, nil)
+	if !m.tagged.wasDisplaced { // exception: unchanged poll
+		m.lastSeen = nil
+	}
+	m.lastSeen = m.lastSeen.with(only(m.tagged))
+
+	if m.seenWithCredentials != nil { // exception: formerly private
+		m.lastSeen[nil] = true
 		return
 	}
-	m.lastSeen = only(m.tagged)
+	delete(m.lastSeen, nil)
+	m.tagged.available = true
 }
 
 // sawTag records that the farm asked the registry for the tag on behalf of all clients.
 func (m *model) sawTag() {
-	m.lastSeen = only(nil)
-	if m.isOpen() {
-		m.lastSeen = only(m.tagged)
-	}
 	m.seenBeforePolls = nil
+	if !m.isOpen() || m.tagged == nil {
+		m.lastSeen = only(nil).with(m.pinnedWhilePrivate) // exception: ended pin or keep rule
+		return
+	}
+
+	m.lastSeen = only(m.tagged)
+	m.pinnedWhilePrivate = nil
 }
 
-// mayHaveSeenTag records that a keep rule, a failed command or a client with credentials may have asked for the tag.
+// sawTagWithCredentials records that the farm asked the registry for a private or deleted tag on behalf of the reader.
+func (m *model) sawTagWithCredentials() {
+	m.lastSeen[nil] = true // exception: unnoticed withdrawal
+	if m.tagged != nil {
+		m.seenWithCredentials = only(m.tagged)
+	}
+}
+
+// mayHaveSeenTag records that a command may have asked for the tag.
 func (m *model) mayHaveSeenTag() {
 	m.lastSeen = m.lastSeen.with(only(m.tagged))
 	if !m.isOpen() { // exception: unnoticed withdrawal
@@ -266,7 +297,7 @@ func (m *model) pulled(byTag bool, user string, complete *version) {
 	switch {
 	case !byTag || m.pinned != nil:
 	case user == reader && (!m.isOpen() || m.tagged == nil):
-		m.mayHaveSeenTag()
+		m.sawTagWithCredentials()
 	default:
 		m.sawTag()
 	}
@@ -303,6 +334,9 @@ func (m *model) pinnedTo(v *version) {
 	}
 	m.pinned = v
 	m.lastSeen = m.lastSeen.with(only(v)) // exception: ended pin or keep rule
+	if !m.isOpen() {
+		m.pinnedWhilePrivate = m.pinnedWhilePrivate.with(only(v))
+	}
 
 	v.available = v.available || (m.farm.hasUplink && m.isOpen())
 	v.mayBeKept = v.mayBeKept || m.isKept
@@ -332,6 +366,7 @@ func (m *model) blocked(v *version, incomplete bool) {
 		m.pinned = nil
 	}
 	if v.mayBeKept {
+		m.mayLackJob = true
 		m.keptVersionReleased()
 	}
 }
@@ -367,8 +402,10 @@ func (m *model) serverReplaced() {
 }
 
 // isProtected reports whether the hosts certainly protect v from eviction.
-func (m *model) isProtected(v *version) bool {
+func (m *model) isProtected(v *version) bool { return v.warm || v == m.pinned || m.isCertainlyKept(v) }
+
+// isCertainlyKept reports whether the keep rule has a job for v.
+func (m *model) isCertainlyKept(v *version) bool {
 	isRival := func(other *version) bool { return other != v && other.mayBeKept }
-	isKept := v.mayBeKept && !slices.ContainsFunc(m.versions, isRival)
-	return v.warm || v == m.pinned || isKept
+	return v.mayBeKept && !m.mayLackJob && !slices.ContainsFunc(m.versions, isRival)
 }

@@ -2,6 +2,7 @@ package randomday
 
 import (
 	"cmp"
+	"errors"
 	"fmt"
 	"net/http"
 	"slices"
@@ -10,6 +11,7 @@ import (
 
 	"github.com/pullonce/pullonce/internal/imageapi"
 	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/internal/rollout/p2pengineapi"
 	"github.com/pullonce/pullonce/test/testfarm"
 )
 
@@ -55,7 +57,7 @@ func (s step) isRegistryChange() bool {
 	return slices.Contains([]string{"push", "revert", "delete", "restore", "public", "private", "exclusive"}, s.verb)
 }
 
-// perform performs a registry change, pull or command. It returns an error if a command fails.
+// perform performs a step that affects only this repository. It returns an error if a command fails.
 func (r *repository) perform(s step) error {
 	r.story = append(r.story, s)
 	defer r.timePassed()
@@ -69,6 +71,8 @@ func (r *repository) perform(s step) error {
 	case s.verb == "pull":
 		r.pull(s)
 		return nil
+	case s.verb == "run":
+		return r.run(s)
 	}
 
 	r.farmMayHaveRead()
@@ -268,6 +272,23 @@ func (r *repository) rollBack(tag string) error {
 		return err
 	}
 	return r.pin(name)
+}
+
+// run makes an agent report a container until the story ends. The agent does not pull the image.
+func (r *repository) run(s step) error {
+	engine := r.world.engines[s.host]
+	if engine == nil || s.version == 0 {
+		return errors.New("a container needs a version and an agent")
+	}
+
+	v := r.versions[s.version-1]
+	name := oci.Image{
+		Repository: oci.Repository{Upstream: oci.DockerHub, Path: r.name},
+		Digest:     v.digests[cmp.Or(s.part, index)],
+	}
+	engine.Change(func(report *p2pengineapi.Report) { report.Running[name] = 1 })
+	v.isRunning = true
+	return nil
 }
 
 // pull requests an image and checks each response. Like a hostile client, it continues after a part is refused.

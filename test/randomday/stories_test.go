@@ -35,6 +35,18 @@ func TestModelStories(t *testing.T) {
 		"removal ignores unprotected versions": {
 			"team/cached: push; pull; push; pull; exclusive; rm v2; pull v2 base refused; pull v2 base refused host4",
 		},
+		"removal ignores containers": {
+			"team/index: push; pull; run v1; wait; private; rm v1; pull v1 refused; pull v1 refused host4",
+			"team/platform: push; pull; run v1 manifest; wait; private; rm v1; pull v1 refused; pull v1 refused host4",
+		},
+		"removal spares other containers": {
+			"team/app: push; pull; push; pull; run v2; wait; outage; rm v1; pull v2 served host4; uplink",
+		},
+		"exceptions": {
+			"team/pinned: private; push; pin; delete; unpin; public; pull; pull v1; outage; pull host4; uplink",
+			"team/blocked: push; keep; push; pull; revert v1; block v2; wait; outage; pull; uplink",
+			"team/followed: push; pull; push; keep; private; pull; revert v1; wait; outage; pull; uplink",
+		},
 		"layers become public again": {
 			"team/warmed: push; pull; push; pull; outage; rm v1; uplink; warm; outage; pull served host4; uplink",
 			"team/newer: push; pull; push; pull; outage; rm v1; uplink; push; keep; outage; pull served; uplink",
@@ -52,4 +64,32 @@ func TestModelStories(t *testing.T) {
 			})
 		})
 	}
+}
+
+// At the end of these stories, the oracle must not allow the tag to resolve to the listed versions.
+func TestModelForbidsOutdatedVersions(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		w := startWorld(t, 1)
+		for _, tc := range []struct {
+			story     string
+			user      string
+			forbidden []int
+		}{
+			{"team/hidden: push; keep; wait; private; pull; outage; pull", anonymous, []int{1}},
+			{"team/private: private; push; pull alice; push; pull alice host4; outage; pull alice", reader, []int{1}},
+			{
+				"team/opened: private; push; pull alice; public; keep; push; wait; push; wait; outage; pull",
+				anonymous,
+				[]int{1, 2},
+			},
+		} {
+			r := w.runStory(tc.story)
+			for _, number := range tc.forbidden {
+				if r.tagAnswers(tc.user)[r.versions[number-1]] {
+					t.Errorf("the oracle allows v%d after %q; want it forbidden", number, tc.story)
+				}
+			}
+			w.changeFarm(step{verb: "uplink"})
+		}
+	})
 }

@@ -22,7 +22,7 @@ type step struct {
 	user    string
 	host    int     // the first three hosts are servers
 	want    outcome // if set, a stricter verdict for all parts of a pull
-	part    part    // if set, the only part that a pull requests
+	part    part    // if set, the only part that a pull requests, or the part that identifies a container
 	fails   bool    // the command returns an error
 }
 
@@ -118,7 +118,8 @@ func (w *world) randomFarmStep(random *rand.Rand) (step, bool) {
 	return s, true
 }
 
-// randomStep returns a change at the registry, a command or a pull. It returns false if the step is not possible.
+// randomStep returns a change at the registry, a command, a container or a pull. It returns false if the step is not
+// possible.
 func (r *repository) randomStep(random *rand.Rand) (step, bool) {
 	// Prefer recent versions, which the commands and the tag are most likely to involve.
 	number := max(1, len(r.versions)-random.IntN(3))
@@ -150,6 +151,11 @@ func (r *repository) randomStep(random *rand.Rand) (step, bool) {
 			s.version = number
 		}
 		return s, r.farm.hasQuorum() && (s.verb != "rm" || !v.mayBeKept)
+	case n < 55:
+		s.verb = "run"
+		s.version = number
+		s.part = oneOf(random, index, manifest)
+		s.host = oneOf(random, servers, servers+1)
 	default:
 		s.verb = "pull"
 		s.version = oneOf(random, 0, number)
