@@ -28,6 +28,37 @@ func unmirroredReason(e Engine, registry string) string {
 	if policy := gpgPolicy(e, registry); policy != "" {
 		return policy + " requires GPG signatures, which the engine cannot find through a mirror"
 	}
+	if file := podman6Entry(e, registry); file != "" {
+		return file + " has an entry for this registry, which a mirror would override in Podman 6"
+	}
+	return ""
+}
+
+// podman6Entry returns the path of a file that only Podman 6 reads and that has an entry for registry, or "" if there
+// is none. Setup's drop-in would replace that entry. Setup cannot copy it, because it may apply only to some users. See
+// containers-config(5).
+func podman6Entry(e Engine, registry string) string {
+	vendor := filepath.Join(e.Dir, "../../usr/share/containers")
+	patterns := []string{filepath.Join(vendor, "registries.conf"), filepath.Join(vendor, "registries.conf.d/*.conf")}
+	for _, dir := range []string{vendor, e.Dir} {
+		for _, users := range []string{"rootful.conf.d", "rootless.conf.d", "rootless.conf.d/*"} {
+			patterns = append(patterns, filepath.Join(dir, "registries."+users, "*.conf"))
+		}
+	}
+
+	for _, pattern := range patterns {
+		paths, _ := filepath.Glob(pattern)
+		for _, path := range paths {
+			if name, isVendors := strings.CutPrefix(path, vendor); isVendors && exists(e.Dir+name) {
+				continue // the operator's file replaces the vendor's
+			}
+
+			entries, _ := readRegistries([]string{path}, read) // with an invalid file, Podman 6 pulls nothing
+			if entryFor(entries, registry) != nil {
+				return path
+			}
+		}
+	}
 	return ""
 }
 
