@@ -70,6 +70,7 @@ nav:
       - docs/architecture.md
       - docs/protocol.md
       - docs/adr/README.md
+      - test/README.md
       - Promises: test/PROMISES.md
       - test/WORKAROUNDS.md
       - CONTRIBUTING.md

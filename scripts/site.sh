@@ -15,5 +15,5 @@ fi
 SITE_SOURCE=$(mktemp -d)
 export SITE_SOURCE
 trap 'rm -rf "$SITE_SOURCE"' EXIT
-tar -c ./*.md LICENSE docs packaging test/PROMISES.md test/WORKAROUNDS.md | tar -x -C "$SITE_SOURCE"
+tar -c ./*.md LICENSE docs packaging test/*.md | tar -x -C "$SITE_SOURCE"
 NO_MKDOCS_2_WARNING=true mkdocs build --site-dir "$1"
