@@ -11,9 +11,11 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/BurntSushi/toml"
 	"go.yaml.in/yaml/v4"
 
 	"github.com/pullonce/pullonce/test/docpage"
+	"github.com/pullonce/pullonce/test/hub"
 	"github.com/pullonce/pullonce/test/images"
 	"github.com/pullonce/pullonce/test/needs"
 	"github.com/pullonce/pullonce/test/netfarm"
@@ -35,7 +37,7 @@ func TestCIGuideExamplesWork(t *testing.T) {
 	systemtest.OnlyLong(t, "TestContainerPortAllowsOnlyLocalClients covers the container port")
 	t.Parallel()
 	c := newCIHost(t)
-	c.page.Take("registry-mirrors")    // the rootless Docker example is untested
+	c.page.Take("10.0.0.21:5020")      // the rootless Docker example is untested
 	c.page.Take("kind create cluster") // the kind example is untested
 	c.page.Take("mirrorService")       // test/kube runs this example
 	c.page.Take("ufw allow")           // test/deb runs this example
@@ -43,9 +45,12 @@ func TestCIGuideExamplesWork(t *testing.T) {
 	c.run("p2pctl setup docker --containers --dry-run", `^\+registry.container_port`, `^\+.*"registry-mirrors"`)
 	c.run(c.page.Take("setup docker --containers"), "^3 files changed")
 	c.pullInsideDocker()
+	mirrorConfig := c.page.Take("buildkitd.toml;")
+	volumes := c.configureRunner(mirrorConfig)
+	c.pullWithRunnerFiles(volumes)
 	c.deploy()
 
-	config := c.page.Take("buildkitd.toml;") + c.page.Take("ca = ")
+	config := mirrorConfig + c.page.Take("ca = ")
 	create := c.page.Take("buildx create")
 	build := c.page.Take("buildx build")
 	c.page.Done()
@@ -54,12 +59,15 @@ func TestCIGuideExamplesWork(t *testing.T) {
 		systemtest.OnlyLong(t, "the Docker-in-Docker example covers the container port")
 		c.t = t
 		c.buildTwice(config, create, build)
+		c.buildWithRunnerFile(volumes)
 	})
 }
 
 func newCIHost(t *testing.T) *ciHost {
 	t.Helper()
-	w := newWorld(t, filepath.Join(docker26, "dockerd"), "runc")
+	w := newWorld(t, filepath.Join(docker26, "dockerd"), systemtest.Tool("docker-29/dockerd"), "runc")
+	ghcr := w.upstream(t, "ghcr", hub.Config{}, netfarm.OneName("ghcr.io"))
+	w.image(t, ghcr, "org/app", "1", images.Spec{Compression: images.Gzip, Layers: images.RandomLayers(4, 4096)})
 	hosts := w.hosts(t, "h", 2)
 	h := hosts[0]
 	h.UsePrograms(docker26)
@@ -144,6 +152,49 @@ func (c *ciHost) pullInsideDocker() {
 	}
 }
 
+// configureRunner creates the runner's three files. It returns the volumes of the GitLab example, as a map from each
+// file's path on the runner to its path in the container.
+func (c *ciHost) configureRunner(buildkitConfig string) map[string]string {
+	c.run("PATH=$REAL; mkdir pullonce-ci")
+	c.write("pullonce-ci/daemon.json", c.page.Take("default-address-pools"))
+	c.write("pullonce-ci/buildkitd.toml", buildkitConfig)
+	c.write("pullonce-ci/hosts.toml", c.page.Take(`"referrers"`))
+
+	var config struct {
+		Runners struct{ Docker struct{ Volumes []string } }
+	}
+	must(c.t, toml.Unmarshal([]byte(c.page.Take("[runners.docker]")), &config))
+
+	volumes := map[string]string{}
+	for _, volume := range config.Runners.Docker.Volumes {
+		source, target, _ := strings.Cut(strings.TrimSuffix(volume, ":ro"), ":")
+		volumes[c.h.Dir()+strings.TrimPrefix(source, "/etc")] = target
+	}
+	return volumes
+}
+
+// pullWithRunnerFiles starts Docker-in-Docker with the runner's volumes and without mirror options, and pulls images.
+func (c *ciHost) pullWithRunnerFiles(volumes map[string]string) {
+	start := "docker run --detach --privileged --name dind -v " + systemtest.Tool("docker-29") + ":/docker29:ro"
+	for source, target := range volumes {
+		start += fmt.Sprintf(" -v %s:%s:ro", source, target)
+	}
+
+	const docker29 = "--entrypoint env docker:dind PATH=/docker29:/usr/sbin:/usr/bin " +
+		"dockerd --iptables=false --ip6tables=false --storage-driver=native --feature containerd-snapshotter"
+	for engine, names := range map[string][]string{
+		"docker:dind": {"alpine:3"},
+		docker29:      {"alpine:3", "ghcr.io/org/app:1"},
+	} {
+		c.run(start + " " + engine)
+		c.until("docker logs dind; docker inspect --format '{{.State.Status}}' dind", "API listen on|^exited$")
+		for _, name := range names {
+			c.run("docker logs --tail 10 dind; docker exec dind /docker29/docker pull " + name)
+		}
+		c.run("docker rm --force dind")
+	}
+}
+
 // deploy runs the example CI jobs on the runner to deploy two versions and then roll back.
 func (c *ciHost) deploy() {
 	c.until("p2pctl user ls") // wait for the catalog to bootstrap
@@ -211,5 +262,16 @@ func (c *ciHost) buildTwice(config, create, build string) {
 	c.run("docker buildx prune --all --force; docker rmi app")
 	// Accept a digest in place of CACHED, which BuildKit omits if it has already started downloading the cached layers.
 	c.run(build, `importing cache manifest from 172.17.0.1:5020`, `COPY Dockerfile /\n#\d+ (CACHED|sha256:)`)
+	c.run("docker buildx rm")
+}
+
+// buildWithRunnerFile builds an image with a builder that has only the runner's default configuration. The builder has
+// no route to Docker Hub.
+func (c *ciHost) buildWithRunnerFile(volumes map[string]string) {
+	source := c.h.Dir() + "/pullonce-ci/buildkitd.toml"
+	c.run("PATH=$REAL; install -D " + source + " " + strings.Replace(volumes[source], "/root/", "", 1))
+
+	c.run("docker buildx create --use --bootstrap --driver docker-container")
+	c.run("cd app; docker buildx build .", `COPY Dockerfile /\n#\d+ DONE`)
 	c.run("docker buildx rm")
 }
