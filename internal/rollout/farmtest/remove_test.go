@@ -110,6 +110,9 @@ func TestRemoveStopsFetchingRunningImage(t *testing.T) {
 		if got := r.Hub.Stats().BlobBytes; got != 0 {
 			r.t.Errorf("the upstream sent %d bytes after the removal; want none", got)
 		}
+		if got := testfarm.RunImageCommand(r.t, r.Farm, imageapi.List, "", imageapi.Request{}).Images; len(got) > 0 {
+			r.t.Errorf("images after the removal = %+v; want none", got)
+		}
 	})
 }
 
