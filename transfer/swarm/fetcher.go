@@ -3,6 +3,7 @@ package swarm
 import (
 	"math/bits"
 	"math/rand/v2"
+	"slices"
 	"time"
 
 	"github.com/pullonce/pullonce/internal/blobstore/piece"
@@ -198,8 +199,7 @@ func (f *Fetcher) Drop(piece int) {
 // store marks a piece as present and queues its announcement. slot identifies the neighbour that sent the piece;
 // requests to other neighbours for it are added to Cancels. store returns false if the node already had the piece.
 func (f *Fetcher) store(piece int32, slot int8, now time.Duration) bool {
-	for i := len(f.pending.all) - 1; i >= 0; i-- {
-		pd := f.pending.all[i]
+	for i, pd := range slices.Backward(f.pending.all) {
 		if pd.piece != piece {
 			continue
 		}

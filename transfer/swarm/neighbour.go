@@ -3,6 +3,7 @@ package swarm
 import (
 	"cmp"
 	"math/bits"
+	"slices"
 	"time"
 
 	"github.com/pullonce/pullonce/internal/blobstore/piece"
@@ -59,8 +60,8 @@ func (f *Fetcher) RemovePeer(p Peer) {
 		return
 	}
 
-	for i := len(f.pending.all) - 1; i >= 0; i-- {
-		if f.pending.all[i].slot == s {
+	for i, pd := range slices.Backward(f.pending.all) {
+		if pd.slot == s {
 			f.cancelPending(i)
 		}
 	}

@@ -1,6 +1,7 @@
 package swarm
 
 import (
+	"slices"
 	"time"
 
 	"github.com/pullonce/pullonce/internal/blobstore/piece"
@@ -38,8 +39,8 @@ func (s *Seeder) RemoveTarget(p Peer) {
 		return
 	}
 
-	for j := len(s.scatters) - 1; j >= 0; j-- {
-		if s.scatters[j].Peer == p {
+	for j, scatter := range slices.Backward(s.scatters) {
+		if scatter.Peer == p {
 			s.drop(j)
 		}
 	}

@@ -78,8 +78,8 @@ func (s *sim) dropPeer(h *host, dead int32, now time.Duration) {
 		s.join(h, s.leaderOf(h), now)
 	}
 
-	for i := len(h.up.flows) - 1; i >= 0; i-- {
-		if s.flows[h.up.flows[i]].dst == dead {
+	for i, id := range slices.Backward(h.up.flows) {
+		if s.flows[id].dst == dead {
 			s.removeFlow(&h.up, i)
 			h.uploads.Done(p)
 		}
