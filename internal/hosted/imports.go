@@ -202,6 +202,9 @@ func (g *graph) removedNames(repo oci.Repository, named []catalog.Tag) []oci.Ima
 
 // Contents lists the hosted and imported images in v. It returns every tag, and every untagged manifest that is not in
 // an index. Each repository's tags are sorted from oldest to newest, because retention depends on that order.
+//
+// Importing the result must not undo a deployment or a rollback. A pinned tag therefore has its pinned digest, and is
+// omitted if the repository lacks that manifest. The tag's own image is then listed without the tag.
 func (r *Registry) Contents(v catalog.View) []oci.Image {
 	var names []oci.Image
 	for _, path := range v.Repositories("", math.MaxInt) {
@@ -211,8 +214,11 @@ func (r *Registry) Contents(v catalog.View) []oci.Image {
 
 		var tags []oci.Image
 		for _, t := range slices.Backward(g.tags) {
-			if pinned := g.pins[t.Name]; repo != g.repo && g.byDigest[pinned] != nil {
-				t.Digest = pinned // the pin may be a rollback, which a re-import must not undo
+			if d, pinned := g.pins[t.Name]; pinned {
+				t.Digest = d
+			}
+			if g.byDigest[t.Digest] == nil { // pinned to an image at the upstream
+				continue
 			}
 			reached[t.Digest] = true
 			tags = append(tags, oci.Image{Repository: repo, Tag: t.Name, Digest: t.Digest})
