@@ -3,21 +3,28 @@ package hosted
 import (
 	"cmp"
 	"context"
+	"encoding/json"
 	"fmt"
 	"log/slog"
 	"math"
 	"path"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/pullonce/pullonce/internal/auth"
 	"github.com/pullonce/pullonce/internal/catalog"
+	"github.com/pullonce/pullonce/internal/catalog/state"
 	"github.com/pullonce/pullonce/internal/imageapi"
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
 // KeepAll disables the limit when used as Rule.KeepTags or Rule.KeepDigests.
 const KeepAll = math.MaxInt
+
+// keptPins is the number of digests that retention keeps from each tag's pin history: the deployed image and the
+// rollback target.
+const keptPins = 2
 
 // A Rule is a retention policy for tags and their previous digests. The first rule that matches a tag applies. Anything
 // that no rule matches is kept.
@@ -28,7 +35,8 @@ type Rule struct {
 	// KeepTags is the number of matching tags to retain per repository. The most recently set tags are retained.
 	// Default KeepAll.
 	KeepTags int
-	// KeepDigests is the number of digests to retain per matching tag, including the current one. Default KeepAll.
+	// KeepDigests is the number of digests to retain per matching tag, including the current one. Blocked digests do
+	// not count. Default KeepAll.
 	KeepDigests int
 	// KeepPushedWithin and KeepPulledWithin protect images that were pushed or pulled within the given duration,
 	// regardless of the limits above. KeepPushedWithin defaults to 0 and KeepPulledWithin to 7 days.
@@ -135,6 +143,7 @@ type selection struct {
 	now            time.Time
 	pushes         []pushRecord // newest first
 	pushed, pulled map[oci.Digest]time.Time
+	blocked        map[oci.Digest]bool // digests that are blocked in this repository
 
 	keptTags    map[string]string // why each tag is retained
 	removedTags []catalog.Tag
@@ -150,6 +159,7 @@ func (r *Registry) selectKept(v catalog.View, repository string, now time.Time) 
 		pushes:   readPushes(slices.Collect(v.Settings(pushKeyPrefix(repository), ""))),
 		pushed:   map[oci.Digest]time.Time{},
 		pulled:   map[oci.Digest]time.Time{},
+		blocked:  blockedIn(v, r.repository(repository)),
 		keptTags: map[string]string{},
 	}
 
@@ -179,11 +189,39 @@ func (r *Registry) selectKept(v catalog.View, repository string, now time.Time) 
 	for _, d := range s.warm {
 		s.keep(d, "is warm or running")
 	}
+	s.keepRollbackTargets(v)
 	s.keepDigests()
 	s.keepParts()
 
 	s.explain()
 	return s
+}
+
+// blockedIn returns the digests that are blocked in repo.
+func blockedIn(v catalog.View, repo oci.Repository) map[oci.Digest]bool {
+	blocked := map[oci.Digest]bool{}
+	for setting := range v.Settings(state.BlockKeys, "") {
+		var b imageapi.Block
+		if json.Unmarshal(setting.Value, &b) != nil {
+			continue
+		}
+		for _, d := range b.Digests() {
+			if b.Covers(oci.Image{Repository: repo, Digest: d}) {
+				blocked[d] = true
+			}
+		}
+	}
+	return blocked
+}
+
+// isUsable reports whether a tag can be rolled back to d. The manifest must exist, and neither it nor any of its
+// platforms may be blocked.
+func (s *selection) isUsable(d oci.Digest) bool {
+	m := s.byDigest[d]
+	if m == nil || s.blocked[d] {
+		return false
+	}
+	return !slices.ContainsFunc(m.Blobs, func(listed oci.Digest) bool { return s.blocked[listed] })
 }
 
 // ruleFor returns the first rule that matches tag, or nil. An empty tag stands for untagged images.
@@ -247,6 +285,23 @@ func (s *selection) keepTags() {
 	}
 }
 
+// keepRollbackTargets retains the last keptPins distinct, usable digests in each tag's pin history.
+func (s *selection) keepRollbackTargets(v catalog.View) {
+	prefix := state.PinHistoryKeys + s.repo.String() + ":"
+	for setting := range v.Settings(prefix, "") {
+		var history []imageapi.Push
+		_ = json.Unmarshal(setting.Value, &history) // a rollback cannot use a corrupt history either
+
+		kept := map[oci.Digest]bool{}
+		for _, pin := range history {
+			if len(kept) < keptPins && s.isUsable(pin.Digest) {
+				kept[pin.Digest] = true
+				s.keep(pin.Digest, "was recently pinned as "+strings.TrimPrefix(setting.Key, prefix))
+			}
+		}
+	}
+}
+
 // keepDigests retains each tag's most recent digests, as well as older digests that are still in use.
 func (s *selection) keepDigests() {
 	newer := map[string]int{}
@@ -263,7 +318,9 @@ func (s *selection) keepDigests() {
 			reason = fmt.Sprintf("one of the %d most recent digests of %s", rule.KeepDigests, of)
 		}
 
-		newer[image.Tag]++
+		if s.isUsable(image.Digest) {
+			newer[image.Tag]++
+		}
 		if reason != "" {
 			s.keep(image.Digest, reason)
 		}
@@ -271,14 +328,18 @@ func (s *selection) keepDigests() {
 }
 
 // versions returns the digests that each tag points to now or pointed to earlier, newest first. Top-level manifests
-// with no recorded tag are included with an empty tag.
+// with no recorded tag are included with an empty tag. Signatures come last among them, because cosign replaces a
+// signature's manifest whenever it adds to it, and the old manifests must not displace images.
 func (s *selection) versions() []oci.Image {
 	var all []oci.Image
 	seen := map[oci.Image]bool{}
 	tagged := map[oci.Digest]bool{}
+	isSignature := map[oci.Digest]bool{}
 	add := func(tag string, d oci.Digest) {
 		image := oci.Image{Tag: tag, Digest: d}
-		if !seen[image] && s.byDigest[d] != nil && subjectOfTag(catalog.Tag{Name: tag, Digest: d}).IsZero() {
+		if !image.TagSubject().IsZero() {
+			isSignature[d] = true
+		} else if !seen[image] && s.byDigest[d] != nil {
 			seen[image] = true
 			tagged[d] = true
 			all = append(all, image)
@@ -294,9 +355,11 @@ func (s *selection) versions() []oci.Image {
 		}
 	}
 
-	for _, m := range s.manifests {
-		if d := m.Descriptor.Digest; !tagged[d] && !s.isPart[d] {
-			add("", d)
+	for _, signatures := range []bool{false, true} {
+		for _, m := range s.manifests {
+			if d := m.Descriptor.Digest; !tagged[d] && !s.isPart[d] && isSignature[d] == signatures {
+				add("", d)
+			}
 		}
 	}
 

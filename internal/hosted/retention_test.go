@@ -210,6 +210,20 @@ func TestRetentionTreatsSignedIndexAsUnit(t *testing.T) {
 	})
 }
 
+func TestRetentionCountsReplacedSignaturesLast(t *testing.T) {
+	withRetention(t, keepRule("*", hosted.KeepAll, 3), func(p *repository) {
+		for _, name := range []string{"a", "b", "c"} {
+			p.push(name)
+			tag := "sha256-" + p.named[name].Digest.Hex() + ".att"
+			p.push(name+".replaced", tag)
+			p.push(name+".att", tag)
+		}
+
+		time.Sleep(2 * time.Hour)
+		p.checkRetain("a a.att b b.att c c.att")
+	})
+}
+
 // If an image has no push record, its age is measured from the first retention run that sees it.
 func TestRetentionWithoutPushRecords(t *testing.T) {
 	withRetention(t, keepRule("*", 1, 1), func(p *repository) {

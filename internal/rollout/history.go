@@ -16,9 +16,6 @@ import (
 )
 
 const (
-	// pinHistoryKeys is the key prefix for pin histories. Each key ends with a tag, and its value is a JSON array with
-	// the newest entry first.
-	pinHistoryKeys = "pins/"
 	// maxPinHistory is the maximum number of history entries per tag.
 	maxPinHistory = 20
 	// maxPinHistories limits the number of tags that have a history. It is twice the number of pins that fit in the
@@ -63,9 +60,9 @@ func recordEngines(v catalog.View, image oci.Image, q change) (actions []catalog
 // If the pin replaces a hold, the held digest is recorded too. Holds are not recorded any earlier, so that a failed
 // deployment leaves no entry.
 func recordPin(v catalog.View, pin oci.Image, q change) []catalog.Action {
-	key := pinHistoryKeys + pin.ByTag().String()
+	key := state.PinHistoryKeys + pin.ByTag().String()
 	history := parsePinHistory(v.Setting(key))
-	if len(history) == 0 && len(slices.Collect(v.Settings(pinHistoryKeys, ""))) >= maxPinHistories {
+	if len(history) == 0 && len(slices.Collect(v.Settings(state.PinHistoryKeys, ""))) >= maxPinHistories {
 		return nil
 	}
 
@@ -99,8 +96,8 @@ func withPin(v catalog.View, history []imageapi.Push, pin oci.Image, q change) [
 
 // oldPinHistories returns the keys of the histories that have outlived pinHistoryTTL.
 func oldPinHistories(v catalog.View) (keys []string) {
-	for s := range v.Settings(pinHistoryKeys, "") {
-		if _, pinned := v.Pin(strings.TrimPrefix(s.Key, pinHistoryKeys)); pinned {
+	for s := range v.Settings(state.PinHistoryKeys, "") {
+		if _, pinned := v.Pin(strings.TrimPrefix(s.Key, state.PinHistoryKeys)); pinned {
 			continue
 		}
 		if history := parsePinHistory(s.Value); len(history) == 0 || time.Since(history[0].Time) > pinHistoryTTL {
@@ -125,13 +122,21 @@ func (o *Operator) History(ctx context.Context, q imageapi.Request) (out imageap
 
 // history returns the pins and pushes of a tag, newest first. It returns oci.ErrNotFound if there are none.
 func (o *Operator) history(ctx context.Context, p *imagePlan, tag oci.Image) ([]imageapi.Push, error) {
-	raw, err := o.deps.Catalog.Setting(ctx, pinHistoryKeys+tag.String(), false)
+	raw, err := o.deps.Catalog.Setting(ctx, state.PinHistoryKeys+tag.String(), false)
 	if err != nil {
 		return nil, err
 	}
 
 	history := parsePinHistory(raw)
 	if o.kindOf(tag) == imageapi.Hosted {
+		for i, pin := range history {
+			_, err := o.deps.Catalog.Manifest(ctx, tag.Repository.Path, pin.Digest, false)
+			history[i].Removed = errors.Is(err, oci.ErrNotFound)
+			if err != nil && !history[i].Removed {
+				return nil, err
+			}
+		}
+
 		pushes, err := o.deps.Hosted.History(ctx, tag)
 		if err != nil && !errors.Is(err, oci.ErrNotFound) {
 			return nil, err

@@ -9,6 +9,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/pullonce/pullonce/internal/catalog/state"
 	"github.com/pullonce/pullonce/internal/imageapi"
 	"github.com/pullonce/pullonce/internal/oci"
 )
@@ -151,7 +152,7 @@ func (o *Operator) knownDigests(ctx context.Context, image oci.Image) (map[oci.D
 		}
 	}
 
-	for s := range o.deps.Catalog.Local().Settings(pinHistoryKeys+image.Repository.String()+":", "") {
+	for s := range o.deps.Catalog.Local().Settings(state.PinHistoryKeys+image.Repository.String()+":", "") {
 		for _, pin := range parsePinHistory(s.Value) {
 			known[pin.Digest] = true
 		}

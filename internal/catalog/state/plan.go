@@ -23,6 +23,10 @@ const KeepKeys = "keep/"
 // settings.
 const BlockKeys = "block/"
 
+// PinHistoryKeys is the key prefix for pin histories. Keys have the form "pins/REPOSITORY:TAG". Each value is a JSON
+// array of imageapi.Push, with the newest entry first.
+const PinHistoryKeys = "pins/"
+
 // RunningKeys is the key prefix for images used by running containers. Keys have the form "running/REPOSITORY@DIGEST
 // PLATFORM". Nodes write these settings automatically.
 const RunningKeys = "running/"
