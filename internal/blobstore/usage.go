@@ -53,6 +53,9 @@ func (s *Store) Usage() Usage {
 // Only the map's keys are used, and the caller must not modify the map afterwards.
 func (s *Store) Keep(blobs map[oci.Digest]int64) { s.space.Keep(blobs) }
 
+// IsKept reports whether Keep protects a blob.
+func (s *Store) IsKept(d oci.Digest) bool { return s.space.IsKept(d) }
+
 // Capacity returns the maximum cache size in bytes, given the current free disk space.
 func (s *Store) Capacity() int64 { return s.space.Capacity() }
 

@@ -9,6 +9,8 @@ import (
 	"slices"
 	"time"
 
+	"golang.org/x/sync/errgroup"
+
 	"github.com/pullonce/pullonce/internal/farm/timing"
 	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/transfer"
@@ -194,6 +196,34 @@ func (c Images) Fetch(ctx context.Context, repo oci.Repository, blob oci.Descrip
 		return err
 	}
 	return src.confirmRepoLink(ctx)
+}
+
+// maxLinkChecks limits the concurrent lookups in ConfirmUpstreamLinks. Engines allow about as many layers per image.
+const maxLinkChecks = 128
+
+// ConfirmUpstreamLinks caches the upstream's repository links for the blobs of an upstream image. Fetch skips the
+// upstream for a blob that an import also contains, but an outage needs the link once that import has been removed.
+// ConfirmUpstreamLinks ignores failures, and waits at most timing.StaleWait.
+func (c Images) ConfirmUpstreamLinks(ctx context.Context, image oci.Image, blobs []oci.Descriptor) {
+	repo := image.Repository
+	if !c.m.policy.HasImports(ctx, repo, false) || c.Source(ctx, repo, image.Digest) != repo {
+		return
+	}
+
+	ctx, cancel := context.WithTimeoutCause(ctx, timing.StaleWait, errSlow)
+	defer cancel()
+
+	// Start the lookups together, because each may have to download its blob; see resolver.verify.
+	var lookups errgroup.Group
+	lookups.SetLimit(maxLinkChecks)
+	for _, blob := range blobs {
+		if ctx.Err() != nil {
+			break
+		}
+		src := upstreamBackend{target{c.m, blobKey(repo, blob.Digest)}}
+		lookups.Go(func() error { return src.confirmRepoLink(ctx) })
+	}
+	_ = lookups.Wait()
 }
 
 // FetchForPeer fetches a blob that another node has requested, and blocks until it is stored. It fetches a private blob

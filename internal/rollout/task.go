@@ -243,6 +243,7 @@ func (wr *Warmer) fetchContent(ctx context.Context, t *task, c content) error {
 		return err
 	}
 	wr.deps.Warmed(t.target.image.Repository, c.blobs)
+	wr.deps.Images.ConfirmUpstreamLinks(ctx, t.target.image, c.blobs)
 	return nil
 }
 

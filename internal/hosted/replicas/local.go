@@ -131,8 +131,9 @@ func (l *localBlobs) release(d oci.Digest, t time.Time) error {
 }
 
 // remove deletes the hosted blob d and reports whether it did. It keeps a blob that may have been used after t. Reads
-// do not count as uses, but a blob that was read after t is demoted to a cached blob instead of being deleted. If
-// dryRun is true, remove only reports whether it would delete the blob.
+// do not count as uses, but a blob that was read after t is demoted to a cached blob instead of being deleted. So is a
+// blob that the store protects from eviction, such as the layer of a pinned upstream image. If dryRun is true, remove
+// only reports whether it would delete the blob.
 func (l *localBlobs) remove(d oci.Digest, t time.Time, dryRun bool) (bool, error) {
 	s := l.lock(d)
 	defer s.mu.Unlock()
@@ -145,11 +146,11 @@ func (l *localBlobs) remove(d oci.Digest, t time.Time, dryRun bool) (bool, error
 		return false, nil //nolint:nilerr // the blob has gone meanwhile
 	}
 
-	wasRead := info.LastUse.After(t)
+	staysCached := info.LastUse.After(t) || l.store.IsKept(d)
 	if dryRun {
-		return !wasRead, nil
+		return !staysCached, nil
 	}
-	if wasRead {
+	if staysCached {
 		return false, l.store.SetHosted(d, false)
 	}
 
