@@ -72,7 +72,13 @@ func (r *Registry) Remove(ctx context.Context, image oci.Image) (removed []oci.I
 
 		for _, t := range tags {
 			tag := oci.Image{Repository: g.repo, Tag: t.Name, Digest: t.Digest}
-			if _, pinned := g.pins[t.Name]; pinned {
+			d, pinned := g.pins[t.Name]
+			if pinned && d != t.Digest { // without the pin, removing the image would remove the deployed tag
+				return nil, fmt.Errorf("%w: %s is pinned to another image: "+
+					"run p2pctl image retag %[2]s %s, and then remove %s",
+					imageapi.ErrRefused, tag.ByTag(), d, tag.ByDigest())
+			}
+			if pinned {
 				return nil, fmt.Errorf("%w: %s is pinned: run p2pctl unpin %[2]s first",
 					imageapi.ErrRefused, tag.ByTag())
 			}
