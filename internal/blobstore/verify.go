@@ -121,6 +121,13 @@ func (c *checker) verified(e *entry) bool {
 	return v != nil && v.doneAt.Load() != 0 && !v.expired()
 }
 
+// MarkUnverified makes the next reader verify blob d again. It does nothing if the blob is not stored.
+func (s *Store) MarkUnverified(d oci.Digest) {
+	if e, err := s.blobs.find(d); err == nil {
+		s.blobs.checker.markUnverified(e)
+	}
+}
+
 // markUnverified forces the next reader to reverify e. It is called after a read error, which may not identify the bad
 // piece.
 func (c *checker) markUnverified(e *entry) {

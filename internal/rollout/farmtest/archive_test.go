@@ -9,6 +9,7 @@ import (
 	"io"
 	"maps"
 	"net/http"
+	"os"
 	"slices"
 	"strings"
 	"testing"
@@ -536,6 +537,47 @@ func TestImportAllowedOnlyForOperatorOnServer(t *testing.T) {
 		const want = `{"repositories":["farm.internal/app","farm.internal/team/app"]}`
 		if r := server.Request(ctx, http.MethodGet, "_catalog?n=2"); string(r.Body) != want {
 			t.Errorf("_catalog = %s; want %s", r.Body, want)
+		}
+	})
+}
+
+// damageLayer changes one byte of a stored layer without changing the file's size.
+func damageLayer(t *testing.T, n *testfarm.Node, layer images.Blob) {
+	t.Helper()
+	path := testfarm.BlobFile(n, oci.MustDigest(layer.Digest.String()))
+	data, err := os.ReadFile(path)
+	testfarm.NoError(t, err)
+	data[len(data)/2]++
+	testfarm.NoError(t, errors.Join(os.Chmod(path, 0o600), os.WriteFile(path, data, 0o600)))
+}
+
+func TestExportRepairsDamagedLayer(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.RolloutFarm(t, 2)
+		layer := testfarm.HostedAt(t, f.Nodes[0], "team/app").PushImage("1", 13580, 3*mib).Layers[0]
+		damageLayer(t, f.Nodes[0], layer)
+
+		archive, _ := testfarm.ExportFrom(t, f, imageapi.Export{Hosted: true})
+		got := testfarm.Sum256(testfarm.Untar(t, archive)[testfarm.PathInLayout(layer.Digest)])
+		if got.String() != layer.Digest.String() {
+			t.Errorf("the exported layer has the digest %s; want %s", got, layer.Digest)
+		}
+	})
+}
+
+func TestExportFailsWithoutIntactLayer(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.RolloutFarm(t, 1)
+		layer := testfarm.HostedAt(t, f.Nodes[0], "team/app").PushImage("1", 13581, 3*mib).Layers[0]
+		damageLayer(t, f.Nodes[0], layer)
+
+		for range 2 { // the first export leaves a partial blob
+			var part bytes.Buffer
+			_, err := f.Nodes[0].Admin().ExportImages(t.Context(), imageapi.Export{Hosted: true}, &part)
+			if err == nil || !strings.Contains(err.Error(), layer.Digest.String()) ||
+				bytes.Contains(part.Bytes(), []byte("index.json")) {
+				t.Errorf("export with a damaged layer = %v; want an error containing its digest, and no index.json", err)
+			}
 		}
 	})
 }
