@@ -8,6 +8,7 @@ import (
 
 	"github.com/pullonce/pullonce/internal/auth/access"
 	"github.com/pullonce/pullonce/internal/catalog"
+	"github.com/pullonce/pullonce/internal/farm/member"
 	"github.com/pullonce/pullonce/internal/hosted"
 	"github.com/pullonce/pullonce/internal/hosted/pushapi"
 	"github.com/pullonce/pullonce/internal/hosted/relay"
@@ -27,12 +28,14 @@ func (n *Node) attachHosted() error {
 
 	var err error
 	n.replicas, err = replicas.New(n.cfg.Replicas, replicas.Deps{
-		Store:     n.store,
-		Catalog:   replicasCatalog{n.catalog, n.guard},
-		Changed:   n.tracker.BlobChanged,
-		Member:    n.gossip.Member,
-		Conn:      n.conn,
-		Reachable: n.network.Reachable,
+		Store:        n.store,
+		Catalog:      replicasCatalog{n.catalog, n.guard},
+		Changed:      n.tracker.BlobChanged,
+		Member:       n.gossip.Member,
+		Members:      n.gossip.Members,
+		MissingHosts: n.currentMissingHosts,
+		Conn:         n.conn,
+		Reachable:    n.network.Reachable,
 	}, n.log)
 	if err != nil {
 		return err
@@ -59,6 +62,14 @@ func (n *Node) attachHosted() error {
 			func(ctx context.Context) error { return n.guard.Run(ctx, n.catalog) })
 	}
 	return nil
+}
+
+// currentMissingHosts returns the missing hosts once this server's catalog replica has caught up with the leader.
+func (n *Node) currentMissingHosts(ctx context.Context) ([]member.Member, error) {
+	if _, err := n.catalog.Latest(ctx); err != nil {
+		return nil, err
+	}
+	return n.hosts.Missing(ctx)
 }
 
 // newPushHandler returns the handler for pushes. An agent forwards pushes to a server. A server handles pushes itself,

@@ -77,6 +77,12 @@ func (r *Registry) Holds(ctx context.Context, d oci.Digest) (bool, error) {
 	return r.catalog.Holds(ctx, d, true)
 }
 
+// ConfirmLoss reports whether every known server confirms that it has no replica of the blob or manifest d. It returns
+// false if in doubt, for example while a server is unavailable or the catalog has no quorum.
+func (r *Registry) ConfirmLoss(ctx context.Context, d oci.Digest) bool {
+	return r.replicas.ConfirmLoss(ctx, d)
+}
+
 // StatBlob returns the size of blob d in bytes.
 //
 // A client that is pushing an image skips the upload if StatBlob succeeds, so the blob must survive until the manifest

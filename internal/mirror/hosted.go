@@ -21,6 +21,7 @@ type Hosted interface {
 	ResolveBlob(ctx context.Context, repo oci.Repository, d oci.Digest) (size int64, err error)
 	StatBlob(ctx context.Context, repo oci.Repository, d oci.Digest) (size int64, err error)
 	Holds(ctx context.Context, d oci.Digest) (bool, error)
+	ConfirmLoss(ctx context.Context, d oci.Digest) bool
 	ReferrersIndex(ctx context.Context, repo oci.Repository, d oci.Digest, artifactType string) ([]byte, error)
 	Tags(ctx context.Context, repo oci.Repository, n int, last string) (tags []string, more bool, err error)
 }
@@ -32,7 +33,30 @@ type hostedBackend struct{ target }
 // allow always fails, because only the farm's access policy can grant access to a hosted repository.
 func (hostedBackend) allow(context.Context, auth.Caller) error { return oci.ErrNameUnknown }
 
-func (s hostedBackend) manifest(ctx context.Context, headOnly bool) (out Manifest, err error) {
+// manifest returns oci.ErrNotFound for a HEAD request if the manifest is lost, because clients send that request before
+// a push and give up on status 503. The loss must be certain, or a pipeline could overwrite a release that it believes
+// does not exist.
+func (s hostedBackend) manifest(ctx context.Context, headOnly bool) (Manifest, error) {
+	out, err := s.readManifest(ctx)
+	if err == nil && !headOnly {
+		s.m.served.record(s.repo, out, false)
+	}
+	if err == nil {
+		return out, nil
+	}
+
+	_, isImport := oci.ImportedAt(s.repo.Path)
+	mayPrecedePush := headOnly && !isImport
+	isResolved := !out.Digest.IsZero() && !out.Stale
+	if mayPrecedePush && isResolved && s.m.hosted.ConfirmLoss(ctx, out.Digest) {
+		err = fmt.Errorf("manifest %s is lost: %w", out.Digest, oci.ErrNotFound)
+	}
+	return Manifest{}, err
+}
+
+// readManifest resolves and fetches the manifest. If only the fetch fails, the result still has its digest. The error
+// for a lost manifest is not oci.ErrNotFound, which would make a backup skip the image.
+func (s hostedBackend) readManifest(ctx context.Context) (out Manifest, err error) {
 	m := s.m
 	out.Digest = s.ref.Digest
 	if s.ref.Tag != "" {
@@ -48,7 +72,7 @@ func (s hostedBackend) manifest(ctx context.Context, headOnly bool) (out Manifes
 	if err != nil {
 		reply, err := m.fetchHostedManifest(ctx, digestKey(s.repo, out.Digest))
 		if err != nil {
-			return Manifest{}, err
+			return out, err
 		}
 		mediaType = reply.MediaType
 		raw = reply.Body
@@ -59,10 +83,6 @@ func (s hostedBackend) manifest(ctx context.Context, headOnly bool) (out Manifes
 	out.Size = int64(len(raw))
 
 	m.repoLinks.Add(s.repo, out.Digest, out.Size)
-	if !headOnly {
-		m.served.record(s.repo, out, false)
-	}
-
 	return out, nil
 }
 
@@ -156,10 +176,6 @@ func (hostedBackend) confirmRepoLink(context.Context) error { return nil } // wa
 func (s hostedBackend) currentDigest(ctx context.Context) (oci.Digest, error) {
 	d, _, err := s.m.hosted.ResolveTag(ctx, s.repo, s.ref.Tag)
 	return d, err
-}
-
-func (s hostedBackend) readManifest(ctx context.Context) (Manifest, error) {
-	return s.manifest(ctx, true)
 }
 
 func (s hostedBackend) blobSize(ctx context.Context) (int64, error) {

@@ -471,6 +471,94 @@ func (x *CollectReply) GetKept() int64 {
 	return 0
 }
 
+type ConfirmLossRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Digest        string                 `protobuf:"bytes,1,opt,name=digest,proto3" json:"digest,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ConfirmLossRequest) Reset() {
+	*x = ConfirmLossRequest{}
+	mi := &file_proto_replicas_replicas_proto_msgTypes[9]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ConfirmLossRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ConfirmLossRequest) ProtoMessage() {}
+
+func (x *ConfirmLossRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_proto_replicas_replicas_proto_msgTypes[9]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ConfirmLossRequest.ProtoReflect.Descriptor instead.
+func (*ConfirmLossRequest) Descriptor() ([]byte, []int) {
+	return file_proto_replicas_replicas_proto_rawDescGZIP(), []int{9}
+}
+
+func (x *ConfirmLossRequest) GetDigest() string {
+	if x != nil {
+		return x.Digest
+	}
+	return ""
+}
+
+type ConfirmLossReply struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Lost          bool                   `protobuf:"varint,1,opt,name=lost,proto3" json:"lost,omitempty"` // false if in doubt
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ConfirmLossReply) Reset() {
+	*x = ConfirmLossReply{}
+	mi := &file_proto_replicas_replicas_proto_msgTypes[10]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ConfirmLossReply) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ConfirmLossReply) ProtoMessage() {}
+
+func (x *ConfirmLossReply) ProtoReflect() protoreflect.Message {
+	mi := &file_proto_replicas_replicas_proto_msgTypes[10]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ConfirmLossReply.ProtoReflect.Descriptor instead.
+func (*ConfirmLossReply) Descriptor() ([]byte, []int) {
+	return file_proto_replicas_replicas_proto_rawDescGZIP(), []int{10}
+}
+
+func (x *ConfirmLossReply) GetLost() bool {
+	if x != nil {
+		return x.Lost
+	}
+	return false
+}
+
 type Part_Head struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Digest        string                 `protobuf:"bytes,1,opt,name=digest,proto3" json:"digest,omitempty"` // "" while the client is still uploading
@@ -483,7 +571,7 @@ type Part_Head struct {
 
 func (x *Part_Head) Reset() {
 	*x = Part_Head{}
-	mi := &file_proto_replicas_replicas_proto_msgTypes[9]
+	mi := &file_proto_replicas_replicas_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -495,7 +583,7 @@ func (x *Part_Head) String() string {
 func (*Part_Head) ProtoMessage() {}
 
 func (x *Part_Head) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_replicas_replicas_proto_msgTypes[9]
+	mi := &file_proto_replicas_replicas_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -574,13 +662,18 @@ const file_proto_replicas_replicas_proto_rawDesc = "" +
 	"\x05blobs\x18\x01 \x01(\x03R\x05blobs\x12\x14\n" +
 	"\x05bytes\x18\x02 \x01(\x03R\x05bytes\x12\x14\n" +
 	"\x05young\x18\x03 \x01(\x03R\x05young\x12\x12\n" +
-	"\x04kept\x18\x04 \x01(\x03R\x04kept2\xef\x02\n" +
+	"\x04kept\x18\x04 \x01(\x03R\x04kept\",\n" +
+	"\x12ConfirmLossRequest\x12\x16\n" +
+	"\x06digest\x18\x01 \x01(\tR\x06digest\"&\n" +
+	"\x10ConfirmLossReply\x12\x12\n" +
+	"\x04lost\x18\x01 \x01(\bR\x04lost2\xca\x03\n" +
 	"\bReplicas\x12F\n" +
 	"\x04List\x12\x1e.pullonce.replicas.ListRequest\x1a\x1c.pullonce.replicas.ListReply0\x01\x12D\n" +
 	"\x04Keep\x12\x1e.pullonce.replicas.KeepRequest\x1a\x1c.pullonce.replicas.KeepReply\x12A\n" +
 	"\x05Store\x12\x17.pullonce.replicas.Part\x1a\x1d.pullonce.replicas.StoreReply(\x01\x12C\n" +
 	"\x05Fetch\x12\x1f.pullonce.replicas.FetchRequest\x1a\x17.pullonce.replicas.Part0\x01\x12M\n" +
-	"\aCollect\x12!.pullonce.replicas.CollectRequest\x1a\x1f.pullonce.replicas.CollectReplyB8Z6github.com/pullonce/pullonce/proto/replicas;replicaspbb\x06proto3"
+	"\aCollect\x12!.pullonce.replicas.CollectRequest\x1a\x1f.pullonce.replicas.CollectReply\x12Y\n" +
+	"\vConfirmLoss\x12%.pullonce.replicas.ConfirmLossRequest\x1a#.pullonce.replicas.ConfirmLossReplyB8Z6github.com/pullonce/pullonce/proto/replicas;replicaspbb\x06proto3"
 
 var (
 	file_proto_replicas_replicas_proto_rawDescOnce sync.Once
@@ -594,36 +687,40 @@ func file_proto_replicas_replicas_proto_rawDescGZIP() []byte {
 	return file_proto_replicas_replicas_proto_rawDescData
 }
 
-var file_proto_replicas_replicas_proto_msgTypes = make([]protoimpl.MessageInfo, 10)
+var file_proto_replicas_replicas_proto_msgTypes = make([]protoimpl.MessageInfo, 12)
 var file_proto_replicas_replicas_proto_goTypes = []any{
-	(*ListRequest)(nil),    // 0: pullonce.replicas.ListRequest
-	(*ListReply)(nil),      // 1: pullonce.replicas.ListReply
-	(*KeepRequest)(nil),    // 2: pullonce.replicas.KeepRequest
-	(*KeepReply)(nil),      // 3: pullonce.replicas.KeepReply
-	(*Part)(nil),           // 4: pullonce.replicas.Part
-	(*StoreReply)(nil),     // 5: pullonce.replicas.StoreReply
-	(*FetchRequest)(nil),   // 6: pullonce.replicas.FetchRequest
-	(*CollectRequest)(nil), // 7: pullonce.replicas.CollectRequest
-	(*CollectReply)(nil),   // 8: pullonce.replicas.CollectReply
-	(*Part_Head)(nil),      // 9: pullonce.replicas.Part.Head
+	(*ListRequest)(nil),        // 0: pullonce.replicas.ListRequest
+	(*ListReply)(nil),          // 1: pullonce.replicas.ListReply
+	(*KeepRequest)(nil),        // 2: pullonce.replicas.KeepRequest
+	(*KeepReply)(nil),          // 3: pullonce.replicas.KeepReply
+	(*Part)(nil),               // 4: pullonce.replicas.Part
+	(*StoreReply)(nil),         // 5: pullonce.replicas.StoreReply
+	(*FetchRequest)(nil),       // 6: pullonce.replicas.FetchRequest
+	(*CollectRequest)(nil),     // 7: pullonce.replicas.CollectRequest
+	(*CollectReply)(nil),       // 8: pullonce.replicas.CollectReply
+	(*ConfirmLossRequest)(nil), // 9: pullonce.replicas.ConfirmLossRequest
+	(*ConfirmLossReply)(nil),   // 10: pullonce.replicas.ConfirmLossReply
+	(*Part_Head)(nil),          // 11: pullonce.replicas.Part.Head
 }
 var file_proto_replicas_replicas_proto_depIdxs = []int32{
-	9, // 0: pullonce.replicas.Part.head:type_name -> pullonce.replicas.Part.Head
-	0, // 1: pullonce.replicas.Replicas.List:input_type -> pullonce.replicas.ListRequest
-	2, // 2: pullonce.replicas.Replicas.Keep:input_type -> pullonce.replicas.KeepRequest
-	4, // 3: pullonce.replicas.Replicas.Store:input_type -> pullonce.replicas.Part
-	6, // 4: pullonce.replicas.Replicas.Fetch:input_type -> pullonce.replicas.FetchRequest
-	7, // 5: pullonce.replicas.Replicas.Collect:input_type -> pullonce.replicas.CollectRequest
-	1, // 6: pullonce.replicas.Replicas.List:output_type -> pullonce.replicas.ListReply
-	3, // 7: pullonce.replicas.Replicas.Keep:output_type -> pullonce.replicas.KeepReply
-	5, // 8: pullonce.replicas.Replicas.Store:output_type -> pullonce.replicas.StoreReply
-	4, // 9: pullonce.replicas.Replicas.Fetch:output_type -> pullonce.replicas.Part
-	8, // 10: pullonce.replicas.Replicas.Collect:output_type -> pullonce.replicas.CollectReply
-	6, // [6:11] is the sub-list for method output_type
-	1, // [1:6] is the sub-list for method input_type
-	1, // [1:1] is the sub-list for extension type_name
-	1, // [1:1] is the sub-list for extension extendee
-	0, // [0:1] is the sub-list for field type_name
+	11, // 0: pullonce.replicas.Part.head:type_name -> pullonce.replicas.Part.Head
+	0,  // 1: pullonce.replicas.Replicas.List:input_type -> pullonce.replicas.ListRequest
+	2,  // 2: pullonce.replicas.Replicas.Keep:input_type -> pullonce.replicas.KeepRequest
+	4,  // 3: pullonce.replicas.Replicas.Store:input_type -> pullonce.replicas.Part
+	6,  // 4: pullonce.replicas.Replicas.Fetch:input_type -> pullonce.replicas.FetchRequest
+	7,  // 5: pullonce.replicas.Replicas.Collect:input_type -> pullonce.replicas.CollectRequest
+	9,  // 6: pullonce.replicas.Replicas.ConfirmLoss:input_type -> pullonce.replicas.ConfirmLossRequest
+	1,  // 7: pullonce.replicas.Replicas.List:output_type -> pullonce.replicas.ListReply
+	3,  // 8: pullonce.replicas.Replicas.Keep:output_type -> pullonce.replicas.KeepReply
+	5,  // 9: pullonce.replicas.Replicas.Store:output_type -> pullonce.replicas.StoreReply
+	4,  // 10: pullonce.replicas.Replicas.Fetch:output_type -> pullonce.replicas.Part
+	8,  // 11: pullonce.replicas.Replicas.Collect:output_type -> pullonce.replicas.CollectReply
+	10, // 12: pullonce.replicas.Replicas.ConfirmLoss:output_type -> pullonce.replicas.ConfirmLossReply
+	7,  // [7:13] is the sub-list for method output_type
+	1,  // [1:7] is the sub-list for method input_type
+	1,  // [1:1] is the sub-list for extension type_name
+	1,  // [1:1] is the sub-list for extension extendee
+	0,  // [0:1] is the sub-list for field type_name
 }
 
 func init() { file_proto_replicas_replicas_proto_init() }
@@ -637,7 +734,7 @@ func file_proto_replicas_replicas_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_proto_replicas_replicas_proto_rawDesc), len(file_proto_replicas_replicas_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   10,
+			NumMessages:   12,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

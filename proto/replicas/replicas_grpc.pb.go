@@ -24,11 +24,12 @@ import (
 const _ = grpc.SupportPackageIsVersion9
 
 const (
-	Replicas_List_FullMethodName    = "/pullonce.replicas.Replicas/List"
-	Replicas_Keep_FullMethodName    = "/pullonce.replicas.Replicas/Keep"
-	Replicas_Store_FullMethodName   = "/pullonce.replicas.Replicas/Store"
-	Replicas_Fetch_FullMethodName   = "/pullonce.replicas.Replicas/Fetch"
-	Replicas_Collect_FullMethodName = "/pullonce.replicas.Replicas/Collect"
+	Replicas_List_FullMethodName        = "/pullonce.replicas.Replicas/List"
+	Replicas_Keep_FullMethodName        = "/pullonce.replicas.Replicas/Keep"
+	Replicas_Store_FullMethodName       = "/pullonce.replicas.Replicas/Store"
+	Replicas_Fetch_FullMethodName       = "/pullonce.replicas.Replicas/Fetch"
+	Replicas_Collect_FullMethodName     = "/pullonce.replicas.Replicas/Collect"
+	Replicas_ConfirmLoss_FullMethodName = "/pullonce.replicas.Replicas/ConfirmLoss"
 )
 
 // ReplicasClient is the client API for Replicas service.
@@ -45,6 +46,8 @@ type ReplicasClient interface {
 	Fetch(ctx context.Context, in *FetchRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[Part], error)
 	// Collect deletes the server's hosted blobs that have no repository link.
 	Collect(ctx context.Context, in *CollectRequest, opts ...grpc.CallOption) (*CollectReply, error)
+	// ConfirmLoss reports whether every known server confirms that it has no replica of a blob. Agents may call it.
+	ConfirmLoss(ctx context.Context, in *ConfirmLossRequest, opts ...grpc.CallOption) (*ConfirmLossReply, error)
 }
 
 type replicasClient struct {
@@ -126,6 +129,16 @@ func (c *replicasClient) Collect(ctx context.Context, in *CollectRequest, opts .
 	return out, nil
 }
 
+func (c *replicasClient) ConfirmLoss(ctx context.Context, in *ConfirmLossRequest, opts ...grpc.CallOption) (*ConfirmLossReply, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ConfirmLossReply)
+	err := c.cc.Invoke(ctx, Replicas_ConfirmLoss_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 // ReplicasServer is the server API for Replicas service.
 // All implementations must embed UnimplementedReplicasServer
 // for forward compatibility.
@@ -140,6 +153,8 @@ type ReplicasServer interface {
 	Fetch(*FetchRequest, grpc.ServerStreamingServer[Part]) error
 	// Collect deletes the server's hosted blobs that have no repository link.
 	Collect(context.Context, *CollectRequest) (*CollectReply, error)
+	// ConfirmLoss reports whether every known server confirms that it has no replica of a blob. Agents may call it.
+	ConfirmLoss(context.Context, *ConfirmLossRequest) (*ConfirmLossReply, error)
 	mustEmbedUnimplementedReplicasServer()
 }
 
@@ -164,6 +179,9 @@ func (UnimplementedReplicasServer) Fetch(*FetchRequest, grpc.ServerStreamingServ
 }
 func (UnimplementedReplicasServer) Collect(context.Context, *CollectRequest) (*CollectReply, error) {
 	return nil, status.Error(codes.Unimplemented, "method Collect not implemented")
+}
+func (UnimplementedReplicasServer) ConfirmLoss(context.Context, *ConfirmLossRequest) (*ConfirmLossReply, error) {
+	return nil, status.Error(codes.Unimplemented, "method ConfirmLoss not implemented")
 }
 func (UnimplementedReplicasServer) mustEmbedUnimplementedReplicasServer() {}
 func (UnimplementedReplicasServer) testEmbeddedByValue()                  {}
@@ -251,6 +269,24 @@ func _Replicas_Collect_Handler(srv interface{}, ctx context.Context, dec func(in
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Replicas_ConfirmLoss_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ConfirmLossRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(ReplicasServer).ConfirmLoss(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Replicas_ConfirmLoss_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(ReplicasServer).ConfirmLoss(ctx, req.(*ConfirmLossRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 // Replicas_ServiceDesc is the grpc.ServiceDesc for Replicas service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -265,6 +301,10 @@ var Replicas_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "Collect",
 			Handler:    _Replicas_Collect_Handler,
+		},
+		{
+			MethodName: "ConfirmLoss",
+			Handler:    _Replicas_ConfirmLoss_Handler,
 		},
 	},
 	Streams: []grpc.StreamDesc{

@@ -74,6 +74,8 @@ var rules = map[string]Rule{
 	"/pullonce.replicas.Replicas/Fetch":   serverToServer,
 	"/pullonce.replicas.Replicas/Collect": serverToServer,
 
+	"/pullonce.replicas.Replicas/ConfirmLoss": anyToServer,
+
 	"/pullonce.relay.Relay/Pass": anyToServer,
 
 	"/pullonce.unpack.Unpack/Find": anyToServer,

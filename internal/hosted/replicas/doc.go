@@ -1,5 +1,5 @@
-// Package replicas replicates hosted blobs across servers. Each server runs one Replicator; agents do not use this
-// package. Start with Replicator.Replicate for pushes and planner for repairs.
+// Package replicas replicates hosted blobs across servers. Each server runs one Replicator; agents only call
+// Replicator.ConfirmLoss. Start with Replicator.Replicate for pushes and planner for repairs.
 //
 // Rendezvous hashing assigns each blob to a subset of the catalog's servers. Replicate sends a blob to these servers
 // and waits until enough of them have it on disk. Servers verify the digest of every blob they receive.

@@ -48,6 +48,10 @@ type Deps struct {
 	Catalog Catalog
 	// Member returns the gossip state of a node, including the local node.
 	Member func(id string) (member.Member, bool)
+	// Members returns all gossip members, including those that recently failed or left.
+	Members func() []member.Member
+	// MissingHosts returns the hosts in the catalog's host list that are not running. It fails without a quorum.
+	MissingHosts func(context.Context) ([]member.Member, error)
 	// Conn returns a connection to the peer address of a node. Both ends must use the bulk codec.
 	Conn func(address string) (grpc.ClientConnInterface, error)
 	// Reachable reports whether a node responds. If the node has just restarted, it waits for the connection to be
@@ -68,6 +72,9 @@ type Replicator struct {
 	uploads *forwardedUploads
 	limiter *rate.Limiter // limits repair bandwidth
 	log     *slog.Logger
+
+	members      func() []member.Member
+	missingHosts func(context.Context) ([]member.Member, error)
 
 	collecting chan struct{} // semaphore: one garbage collection at a time
 	plan       atomic.Pointer[plan]
@@ -94,6 +101,9 @@ func New(cfg Config, deps Deps, log *slog.Logger) (*Replicator, error) {
 		limiter:    rate.NewLimiter(rate.Inf, 0),
 		collecting: make(chan struct{}, 1),
 		planned:    make(chan struct{}, 1),
+
+		members:      deps.Members,
+		missingHosts: deps.MissingHosts,
 	}
 	r.roster = &roster{
 		self:    cfg.Node,

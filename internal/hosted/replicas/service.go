@@ -82,6 +82,17 @@ func (s *service) Collect(ctx context.Context, q *replicaspb.CollectRequest) (*r
 	return &replicaspb.CollectReply{Blobs: c.Blobs, Bytes: c.Bytes, Young: c.InGracePeriod, Kept: c.Kept}, nil
 }
 
+// ConfirmLoss reports whether every known server confirms that it has no replica of a blob.
+func (s *service) ConfirmLoss(
+	ctx context.Context, q *replicaspb.ConfirmLossRequest,
+) (*replicaspb.ConfirmLossReply, error) {
+	d, err := oci.ParseDigest(q.GetDigest())
+	if err != nil {
+		return nil, status.Error(codes.InvalidArgument, err.Error())
+	}
+	return &replicaspb.ConfirmLossReply{Lost: s.r.confirmLoss(ctx, d)}, nil
+}
+
 func parseDigests(texts []string) ([]oci.Digest, error) {
 	digests, err := oci.ParseDigests(texts)
 	if err != nil {
