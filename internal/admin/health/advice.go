@@ -25,6 +25,11 @@ const mismatchAdvice = "list the same registries on all hosts: if you trust the 
 const privateAdvice = "for Docker, run `p2pctl setup docker --proxy` and log in; " +
 	"for other engines, add the repositories to upstreams.NAME.shared"
 
+// oversizedPushAdvice is added to the advice for a server's full disk. The layers of a failed push look like a push in
+// progress, and each retry restarts their grace period.
+const oversizedPushAdvice = "; if a push filled the disk, stop retrying it, wait for hosted.gc_grace, " +
+	"and run `p2pctl image prune`"
+
 // warningKinds lists all kinds of warnings in order of decreasing urgency. Root causes are listed before their
 // symptoms.
 var warningKinds = [...]warningKind{

@@ -132,7 +132,7 @@ func TestAssessFarmMergesIdenticalCatalogWarnings(t *testing.T) {
 			},
 			true,
 			`["copies : no running server has a copy of 1 of the hosted blobs; ` +
-				`start the missing servers, or push the affected images again" ` +
+				`start the missing servers, or see Lost images in the runbook" ` +
 				`"copies : 2 of the hosted blobs could be lost if one more server fails"]`,
 		},
 		{

@@ -17,7 +17,7 @@ func (s *assessment) checkHosted() {
 	if h.Lost > 0 {
 		s.warn(adminapi.WarnCopies, "", fmt.Sprintf(
 			"no running server has a copy of %d of the hosted blobs; "+
-				"start the missing servers, or push the affected images again", h.Lost))
+				"start the missing servers, or see Lost images in the runbook", h.Lost))
 	}
 	if h.AtRiskBlobs > 0 {
 		s.warn(adminapi.WarnCopies, "",

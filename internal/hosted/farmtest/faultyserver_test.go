@@ -43,6 +43,9 @@ func TestPushAvoidsFullServer(t *testing.T) {
 		if !strings.Contains(s.Summary, f.Nodes[0].Name()) || !strings.Contains(s.Summary, "lower hosted.min_free") {
 			t.Errorf("status summary = %q; want it to mention the full server and hosted.min_free", s.Summary)
 		}
+		if !strings.Contains(s.Summary, "wait for hosted.gc_grace") {
+			t.Errorf("status summary = %q; want advice for an oversized push", s.Summary)
+		}
 		for _, w := range s.Warnings {
 			if w.Kind == adminapi.WarnCopies {
 				t.Errorf("status includes replication warning %+v; want only the disk space problem reported", w)
