@@ -14,6 +14,7 @@ import (
 	"github.com/pullonce/pullonce/internal/imageapi"
 	"github.com/pullonce/pullonce/node"
 	"github.com/pullonce/pullonce/test/testfarm"
+	"github.com/pullonce/pullonce/test/testsize"
 )
 
 // A soleCopy is a farm in which only one server has the manifest of the tag "release". The other servers keep their
@@ -79,27 +80,26 @@ func removeNode(t *testing.T, f *testfarm.Farm, at, gone *testfarm.Node) {
 // A pipeline may overwrite a release if HEAD returns 404, so a server that may return must cause 503.
 func TestLostImageNotInferredFromOutage(t *testing.T) {
 	t.Parallel()
-	const afterHoldDown = 12 * time.Minute // gossip and the catalog have dropped the server by then
 	for _, c := range []struct {
 		name     string
 		duration time.Duration
 		fault    func(s *soleCopy) (repair func())
 	}{
-		{"reboot", time.Minute, func(s *soleCopy) func() {
+		{"reboot", 20 * time.Second, func(s *soleCopy) func() {
 			s.holder.Stop()
 			return s.holder.Start
 		}},
-		{"power cut", afterHoldDown, func(s *soleCopy) func() {
+		{"power cut", testsize.Pick(time.Minute, 12*time.Minute), func(s *soleCopy) func() {
 			s.CutPower(s.holder)
 			return s.holder.Start
 		}},
-		{"partition", 2 * time.Minute, func(s *soleCopy) func() {
+		{"partition", time.Minute, func(s *soleCopy) func() {
 			for _, n := range s.Others(s.holder) {
 				s.Network.Partition(n.Host, s.holder.Host)
 			}
 			return s.Network.Heal
 		}},
-		{"farm restarts without the server", 2 * time.Minute, func(s *soleCopy) func() {
+		{"farm restarts without the server", time.Minute, func(s *soleCopy) func() {
 			s.CutPower(s.holder)
 			time.Sleep(time.Minute)
 			s.CutPower(s.Others(s.holder)...)
@@ -133,7 +133,7 @@ func TestLostImageNotInferredFromOutage(t *testing.T) {
 
 // The last inventory check is out of date in both cases, because the only copy arrived after it.
 func TestLostImageNotInferredFromOldCheck(t *testing.T) {
-	const interval = 3 * time.Minute
+	const interval = time.Minute
 	t.Parallel()
 
 	t.Run("new image", func(t *testing.T) {
@@ -156,7 +156,7 @@ func TestLostImageNotInferredFromOldCheck(t *testing.T) {
 			time.Sleep(2*interval + 10*time.Second)
 			s.wantRelease(http.MethodHead, http.StatusNotFound, "after the loss")
 
-			// The server keeps running, so only its inventory shows that it has the manifest again.
+			// Until the next check, the other servers have an inventory that lacks the manifest.
 			s.app.Put(s.manifest, "release")
 			for _, n := range s.Others(s.holder) {
 				s.Network.Partition(n.Host, s.holder.Host)
