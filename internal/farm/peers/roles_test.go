@@ -50,7 +50,7 @@ var (
 		"Tracker/Document", "Transfer/Register", "Transfer/Exchange", "Transfer/Piece", "Transfer/Range",
 		"Transfer/Scatter", "Transfer/TakeOver", "Catalog/Hello", "Catalog/Query", "Catalog/Grant", "Relay/Pass",
 		"Unpack/Find", "Rollout/Progress", "Rollout/ListStored", "Rollout/Watch", "Rollout/ListTagged",
-		"Rollout/LastKnown", "Rollout/ListHosted", "Rollout/Slot", "Rollout/Running",
+		"Rollout/LastKnown", "Rollout/ListHosted", "Rollout/Slot", "Rollout/Running", "Replicas/ConfirmLoss",
 	}
 	agentsMayHandle = []string{
 		"Peers/Ping", "Peers/PingBack", "Peers/Status", "Peers/Pulls", "Peers/PrivatePulls", "Peers/Forward",
