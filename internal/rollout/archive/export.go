@@ -38,6 +38,7 @@ type Export struct {
 }
 
 type file struct {
+	image     oci.Image // the first image that needs the file
 	source    oci.Repository
 	digest    oci.Digest
 	size      int64
@@ -117,6 +118,7 @@ func (x *Export) add(
 		}
 		if !x.hasFile[f.digest] {
 			x.hasFile[f.digest] = true
+			f.image = image
 			x.files = append(x.files, f)
 		}
 	}
@@ -159,7 +161,7 @@ func (x *Export) walk(
 	}
 
 	t.seen[d] = true
-	t.files = append(t.files, file{t.source, d, int64(len(raw)), m.MediaType})
+	t.files = append(t.files, file{source: t.source, digest: d, size: int64(len(raw)), mediaType: m.MediaType})
 
 	manifests, blobs := partsOf(m.Manifest)
 	for _, blob := range blobs {
@@ -336,7 +338,7 @@ func (x *Export) Write(ctx context.Context, w io.Writer) error {
 
 	for _, f := range x.files {
 		if err := x.writeFile(ctx, out, f); err != nil {
-			return fmt.Errorf("export %s: %w", f.digest, err)
+			return fmt.Errorf("export %s: read %s: %w", f.image, f.digest, err)
 		}
 	}
 

@@ -574,9 +574,8 @@ func TestExportFailsWithoutIntactLayer(t *testing.T) {
 		for range 2 { // the first export leaves a partial blob
 			var part bytes.Buffer
 			_, err := f.Nodes[0].Admin().ExportImages(t.Context(), imageapi.Export{Hosted: true}, &part)
-			if err == nil || !strings.Contains(err.Error(), layer.Digest.String()) ||
-				bytes.Contains(part.Bytes(), []byte("index.json")) {
-				t.Errorf("export with a damaged layer = %v; want an error containing its digest, and no index.json", err)
+			if !strings.Contains(fmt.Sprint(err), "team/app:1@") || bytes.Contains(part.Bytes(), []byte("index.json")) {
+				t.Errorf("export with a damaged layer = %v; want an error with the image's name, and no index.json", err)
 			}
 		}
 	})
