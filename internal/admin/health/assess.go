@@ -138,8 +138,8 @@ func (s *assessment) checkMember(m adminapi.MemberStatus) {
 	case m.Node.LacksHostedSpace():
 		s.warn(adminapi.WarnDisk, m.ID, "the disk is full, with "+formatBytes(m.Node.Store.FreeBytes)+
 			" free, which is less than hosted.min_free, so this server cannot store pushed images")
-		s.Warnings[len(s.Warnings)-1].Advice = "free disk space on that host, or lower hosted.min_free and restart p2pd" +
-			oversizedPushAdvice
+		s.Warnings[len(s.Warnings)-1].Advice = "free disk space on that host, " +
+			"or lower hosted.min_free and restart p2pd" + oversizedPushAdvice
 	case m.Node.Store.IsFull():
 		s.warn(adminapi.WarnDisk, m.ID, fullDiskText(m.Node.Store))
 		if m.Node.Hosted != nil && m.Node.Hosted.Blobs > 0 {

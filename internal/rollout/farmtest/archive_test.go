@@ -575,7 +575,7 @@ func TestExportFailsWithoutIntactLayer(t *testing.T) {
 			var part bytes.Buffer
 			_, err := f.Nodes[0].Admin().ExportImages(t.Context(), imageapi.Export{Hosted: true}, &part)
 			if !strings.Contains(fmt.Sprint(err), "team/app:1@") || bytes.Contains(part.Bytes(), []byte("index.json")) {
-				t.Errorf("export with a damaged layer = %v; want an error with the image's name, and no index.json", err)
+				t.Errorf("export with a damaged layer = %v; want the image's name, and no index.json", err)
 			}
 		}
 	})

@@ -228,6 +228,19 @@ func TestWarmToleratesUnconfirmedImportedLayers(t *testing.T) {
 	})
 }
 
+func TestWarmOfImportDoesNotContactUpstream(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.RolloutFarm(t, 1)
+		imported := testfarm.RandomImage(t, 13556, "amd64")
+		testfarm.ImportInto(t, f, testfarm.LayoutOf(t, imported, testfarm.WebStable).Tar(t), imageapi.Import{})
+
+		testfarm.WarmAll(t, f, testfarm.WebStable, testfarm.Hour)
+		if s := f.Hub.Stats(); s.TokenRequests > 0 || len(s.Blobs) > 0 {
+			t.Errorf("upstream stats = %+v; want no requests", s)
+		}
+	})
+}
+
 func TestRollbackSkipsRemovedPin(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.RolloutFarm(t, 1)
