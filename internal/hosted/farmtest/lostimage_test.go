@@ -219,7 +219,7 @@ func TestLostImageAfterCatalogOnlyRestore(t *testing.T) {
 		testfarm.NoError(t, err)
 
 		f.CutPower(old)
-		server := f.Replace(old, f.AddHost(), nil)
+		server := f.Replace(old, f.AddHost(), func(c *node.Config) { c.Hosted.Grace = time.Minute })
 		time.Sleep(2 * time.Minute)
 		testfarm.RestoreCatalog(t, f, adminapi.Restore{Backup: &backup, Force: true})
 		app.Want(http.StatusServiceUnavailable, http.MethodHead, "/manifests/lost", nil)
@@ -233,5 +233,17 @@ func TestLostImageAfterCatalogOnlyRestore(t *testing.T) {
 		// No server has a replica of this image, but the agent has all of it.
 		app.Want(http.StatusOK, http.MethodHead, "/manifests/cached", nil)
 		testfarm.NoError(t, app.Pull("cached"))
+
+		for _, tag := range []string{"lost", "cached"} {
+			_, err := server.Admin().RunImageCommand(t.Context(), imageapi.Remove,
+				imageapi.Request{Images: []string{app.Name + ":" + tag}})
+			testfarm.NoError(t, err)
+		}
+		time.Sleep(2 * time.Minute)
+		collect(t, server, false)
+		time.Sleep(10 * time.Second)
+		if lost := testfarm.HostedOf(t, server).Lost; lost != 0 {
+			t.Errorf("%d blobs are lost after removing the images and pruning; want 0", lost)
+		}
 	})
 }
