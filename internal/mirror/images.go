@@ -3,6 +3,7 @@ package mirror
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"io"
 	"iter"
@@ -189,9 +190,28 @@ func (c Images) Size(ctx context.Context, repo oci.Repository, d oci.Digest) (in
 	return c.m.backendFor(ctx, blobKey(repo, d)).blobSize(ctx)
 }
 
-// Fetch blocks until this node has a blob and its repository link, so that it can serve the blob in an outage.
-func (c Images) Fetch(ctx context.Context, repo oci.Repository, blob oci.Descriptor) error {
-	src := c.m.backendFor(ctx, blobKey(repo, blob.Digest))
+// Fetch blocks until this node has one of an image's blobs and its repository link, so that it can serve the blob in an
+// outage.
+//
+// A blob that an import also contains is read from the import. If no node has that copy, for example because a backup
+// omitted a blocked import, an upstream image gets the blob from the upstream instead.
+func (c Images) Fetch(ctx context.Context, image oci.Image, blob oci.Descriptor) error {
+	repo := image.Repository
+	k := blobKey(repo, blob.Digest)
+	src := c.m.backendFor(ctx, k)
+	err := c.fetchFrom(ctx, src, blob)
+
+	lacksImport := src.repository() != repo && errors.Is(err, oci.ErrUnavailable)
+	if !lacksImport || c.Source(ctx, repo, image.Digest) != repo {
+		return err
+	}
+	if c.fetchFrom(ctx, upstreamBackend{target{c.m, k}}, blob) != nil {
+		return err // the import's servers may return, so the upstream's error is not final
+	}
+	return nil
+}
+
+func (c Images) fetchFrom(ctx context.Context, src backend, blob oci.Descriptor) error {
 	if err := c.fetchBytes(ctx, src, blob); err != nil {
 		return err
 	}

@@ -67,13 +67,13 @@ func (wr *Warmer) fetchSignatureBlobs(ctx context.Context, t *task, c content) e
 		return err
 	}
 
-	repo := t.target.image.Repository
+	image := t.target.image
 	for _, blob := range c.blobs {
-		if err := wr.fetchBlob(ctx, repo, blob); err != nil {
+		if err := wr.fetchBlob(ctx, image, blob); err != nil {
 			return err
 		}
 	}
-	wr.deps.Warmed(repo, c.blobs)
+	wr.deps.Warmed(image.Repository, c.blobs)
 	return nil
 }
 

@@ -239,7 +239,7 @@ func (wr *Warmer) fetchContent(ctx context.Context, t *task, c content) error {
 	if !t.target.layers {
 		return nil
 	}
-	if err := wr.fetchBlobs(ctx, t.target.image.Repository, c.blobs); err != nil {
+	if err := wr.fetchBlobs(ctx, t.target.image, c.blobs); err != nil {
 		return err
 	}
 	wr.deps.Warmed(t.target.image.Repository, c.blobs)
@@ -288,7 +288,7 @@ func (wr *Warmer) checkPlatform(ctx context.Context, g target, c content) error 
 		return nil
 	}
 
-	if err := wr.fetchBlob(ctx, g.image.Repository, config); err != nil {
+	if err := wr.fetchBlob(ctx, g.image, config); err != nil {
 		return err
 	}
 	_, raw, err := wr.deps.Store.PeekManifest(config.Digest)
@@ -444,9 +444,9 @@ func checkFits(missing, free int64, limit string) error {
 	return nil
 }
 
-// fetchBlobs fetches blobs from repo concurrently. After the first error, it waits for the fetches in flight and
+// fetchBlobs fetches an image's blobs concurrently. After the first error, it waits for the fetches in flight and
 // returns that error.
-func (wr *Warmer) fetchBlobs(ctx context.Context, repo oci.Repository, blobs []oci.Descriptor) error {
+func (wr *Warmer) fetchBlobs(ctx context.Context, image oci.Image, blobs []oci.Descriptor) error {
 	g, untilError := errgroup.WithContext(ctx)
 	for _, blob := range blobs {
 		select {
@@ -457,16 +457,16 @@ func (wr *Warmer) fetchBlobs(ctx context.Context, repo oci.Repository, blobs []o
 
 		g.Go(func() error {
 			defer func() { <-wr.fetches }()
-			return wr.fetchBlob(ctx, repo, blob)
+			return wr.fetchBlob(ctx, image, blob)
 		})
 	}
 
 	return g.Wait()
 }
 
-func (wr *Warmer) fetchBlob(ctx context.Context, repo oci.Repository, blob oci.Descriptor) error {
-	if err := wr.deps.Images.Fetch(ctx, repo, blob); err != nil {
-		return layerError(repo, blob.Digest, err)
+func (wr *Warmer) fetchBlob(ctx context.Context, image oci.Image, blob oci.Descriptor) error {
+	if err := wr.deps.Images.Fetch(ctx, image, blob); err != nil {
+		return layerError(image.Repository, blob.Digest, err)
 	}
 	return wr.checkStored(blob.Digest)
 }

@@ -211,6 +211,28 @@ func TestPruneOfImportKeepsPinnedUpstreamImage(t *testing.T) {
 	})
 }
 
+// A backup omits a blocked import, but the restored catalog still lists its layers.
+func TestRestoreRefetchesLayerOfBlockedImport(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		old := testfarm.RolloutFarm(t, 1)
+		imported := testfarm.PutImage(t, old, 13580, "team/other", "1", 2048)
+		testfarm.ImportInto(t, old, testfarm.LayoutOf(t, imported, testfarm.Web+":1").Tar(t), imageapi.Import{})
+		pinned := testfarm.PutImage(t, old, 13580, testfarm.Web, "stable", 2048, 4096)
+		pinAt(t, old, testfarm.WebStable, pinned.Digest)
+		testfarm.BlockImage(t, old, testfarm.Web+":1")
+
+		var backup bytes.Buffer
+		_, err := old.Nodes[0].Admin().BackUpCatalog(t.Context(), &backup)
+		testfarm.NoError(t, err)
+		f := testfarm.RolloutFarm(t, 1)
+		testfarm.NoError(t, pinned.AddTo(f.Hub, testfarm.Web, "stable"))
+		testfarm.RestoreCatalog(t, f, adminapi.Restore{Backup: &backup})
+
+		testfarm.AwaitBlobs(f, f.Nodes[0], pinned)
+		wantPullInOutage(t, f)
+	})
+}
+
 // The upstream's links only help in a later outage, so a preload must succeed without them.
 func TestWarmToleratesUnconfirmedImportedLayers(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
