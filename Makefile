@@ -96,8 +96,9 @@ endif
 DAYS  ?= 100
 FIRST ?= 1
 .PHONY: random-days
-random-days: ## run the random fault tests and the model test of operators' commands, for longer than make test does
+random-days: ## run the random fault tests and the model tests of operators' commands, for longer than make test does
 	$(GO_TEST) -count=1 -timeout 0 ./test/randomday -first $(FIRST) -seeds $(DAYS) -episodes 6 -rounds 30
+	$(GO_TEST) -count=1 -timeout 0 ./test/hostedmodel -first $(FIRST) -seeds $(DAYS)
 
 # FUZZ_SECONDS=60    time for each fuzz test
 # PKG=./registryapi  only the packages in and below these directories

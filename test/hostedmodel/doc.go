@@ -1,0 +1,45 @@
+// Package hostedmodel tests that clean-ups and restores are safe for deployments of hosted images. It runs random
+// stories of pushes and operators' commands on a farm of one server and one agent, in virtual time and without faults.
+//
+// The test does not predict what a step does. It records what clients see before and after each step (view_test.go),
+// and compares the two views (properties_test.go):
+//
+//  1. Prunes and restores change no pin and move no tag. A prune deletes only tags that the retention rules allow, and
+//     a restore loses only blocked images.
+//  2. After a prune or restore, an emptied agent can pull every platform of each image that is tagged, pinned, kept,
+//     running or a rollback target, with the upstream down, unless the operator removed or blocked it.
+//  3. Prunes and restores keep a surviving tag's rollback target.
+//  4. A blocked digest is never served or offered for rollback.
+//  5. The newest keep_digests images that were pushed by digest survive.
+//  6. An accepted command changes only what it names, and a refused command changes nothing.
+//
+// There are three exceptions, which the code marks with their letters:
+//
+//   - A: Deleting a tag, for example by removing its current image, ends the protection of its earlier versions.
+//   - B: A refused multi-platform push leaves untagged manifests, which count towards keep_digests.
+//   - C: A restore may pin an imported tag again, at the same digest.
+//
+// # Stories
+//
+// A seed determines a story (story_test.go). A failure prints the story as a command, which you can shorten and run:
+//
+//	go test ./test/hostedmodel -run StoryFlag -story 'push latest v1; push latest v2; rollback latest; restore'
+//
+// The images v1, v2 and so on belong to one hosted repository, as do all tags except "base". The tag "base" and the
+// images b1, b2 and so on belong to a repository on Docker Hub, and these images share a layer. An image is built when
+// a story first mentions it. These are the steps (commands_test.go):
+//
+//	push [TAG] IMAGE   push by tag or digest; add "multi" for two platforms, and "onbase" to use the shared layer
+//	sign IMAGE         write or replace the image's sha256-….att tag, as cosign does
+//	import TAG IMAGE   p2pctl image import; add "replace" for --replace
+//	retag TAG IMAGE    p2pctl image retag
+//	deploy TAG IMAGE   p2pctl warm TAG@IMAGE --pin; a new base image is first published on Docker Hub
+//	unpin TAG          p2pctl unpin
+//	rollback TAG       p2pctl rollback
+//	keep TAG|IMAGE     p2pctl warm --keep
+//	block IMAGE        p2pctl image block --no-rollback
+//	rm TAG|IMAGE       p2pctl image rm
+//	run IMAGE          pull the image on the agent, and report a container that runs it
+//	prune              wait for the retention periods to end, and run p2pctl image prune
+//	restore            back up the farm, and restore the backup into a new farm
+package hostedmodel
