@@ -64,16 +64,44 @@ func newGraph(v catalog.View, repo oci.Repository) *graph {
 		}
 	}
 
-	for _, keys := range []string{state.WarmKeys, state.RunningKeys} {
-		for s := range v.Settings(keys+nameOf(repo).String()+"@", "") {
-			name, _, _ := strings.Cut(strings.TrimPrefix(s.Key, keys), " ")
-			if image, err := oci.ParseImage(name); err == nil {
-				g.warm = append(g.warm, image.Digest)
+	for s := range v.Settings(state.WarmKeys+nameOf(repo).String()+"@", "") {
+		g.warm = append(g.warm, digestInKey(s.Key))
+	}
+
+	return g
+}
+
+// digestInKey returns the digest in the key of a warm or running image, or zero if the key is invalid.
+func digestInKey(key string) oci.Digest {
+	_, rest, _ := strings.Cut(key, "@")
+	text, _, _ := strings.Cut(rest, " ")
+	d, _ := oci.ParseDigest(text)
+	return d
+}
+
+// addRunning adds the manifests that run on any host to g.warm. It compares only digests, because engines know an image
+// by whichever address they pulled it from.
+func (g *graph) addRunning(v catalog.View) {
+	seen := map[oci.Digest]bool{}
+	var add func(oci.Digest)
+	add = func(d oci.Digest) {
+		if seen[d] || g.byDigest[d] == nil {
+			return
+		}
+		seen[d] = true
+		g.warm = append(g.warm, d)
+
+		// Podman may report the platform's manifest of an image that was pulled by its index.
+		for _, m := range g.manifests {
+			if oci.IsIndexType(m.Descriptor.MediaType) && slices.Contains(m.Blobs, d) {
+				add(m.Descriptor.Digest)
 			}
 		}
 	}
 
-	return g
+	for s := range v.Settings(state.RunningKeys, "") {
+		add(digestInKey(s.Key))
+	}
 }
 
 // addPart records that retaining parent also retains part. It ignores self-references and manifests that are not in the

@@ -184,6 +184,7 @@ func (r *Registry) selectKept(v catalog.View, repository string, now time.Time) 
 		}
 	}
 
+	s.addRunning(v)
 	s.keepPinned()
 	s.keepTags()
 	for _, d := range s.warm {
