@@ -18,6 +18,7 @@ func (n *Node) attachRollout() {
 	cfg.Copies = n.cfg.Replicas.Copies
 	cfg.DownloadLimit = n.cfg.Peers.Download
 	cfg.Registry = pullAddress(n.cfg.Registry.Listen)
+	cfg.Listen = n.cfg.Registry.Listen
 	cfg.MaxKept = n.cfg.Store.MaxHosted
 
 	n.pins = rollout.NewPins(*cfg, rollout.PinsDeps{

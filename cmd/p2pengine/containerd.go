@@ -81,6 +81,16 @@ func (c containerd) inspect(ctx context.Context, name string) (image, error) {
 	return image{id: response.GetImage().GetId(), name: name, repoDigests: response.GetImage().GetRepoDigests()}, err
 }
 
+func (c containerd) listTags(ctx context.Context, _ []oci.Image) ([]string, error) {
+	response, err := c.images.ListImages(ctx, &cri.ListImagesRequest{})
+
+	var tags []string
+	for _, one := range response.GetImages() {
+		tags = append(tags, one.GetRepoTags()...)
+	}
+	return tags, err
+}
+
 func (c containerd) containers(ctx context.Context) ([]container, error) {
 	filter := &cri.ContainerFilter{State: &cri.ContainerStateValue{State: cri.ContainerState_CONTAINER_RUNNING}}
 	response, err := c.runtime.ListContainers(ctx, &cri.ListContainersRequest{Filter: filter})

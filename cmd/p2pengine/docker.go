@@ -77,6 +77,29 @@ func (d *docker) inspect(ctx context.Context, name string) (image, error) {
 	return i, err
 }
 
+// listTags uses filters, because Docker's containerd image store needs about 100 ms for each image that it lists.
+func (d *docker) listTags(ctx context.Context, pins []oci.Image) ([]string, error) {
+	filters, err := json.Marshal(map[string]any{"reference": aliasPatterns(pins)})
+	if err != nil {
+		return nil, err
+	}
+	return d.imageTags(ctx, "/images/json", url.Values{"filters": {string(filters)}})
+}
+
+// aliasPatterns returns a set of path.Match patterns that match all aliases of the pins. An alias consists of an
+// address, an optional upstream, and the path, which may omit "library/".
+func aliasPatterns(pins []oci.Image) map[string]bool {
+	patterns := map[string]bool{}
+	for _, pin := range pins {
+		name := pin.Repository.Path + ":" + pin.Tag
+		for _, prefix := range []string{"*/", "*/*/"} {
+			patterns[prefix+name] = true
+			patterns[prefix+strings.TrimPrefix(name, "library/")] = true
+		}
+	}
+	return patterns
+}
+
 // pull pulls the image directly under its final name. Unlike the other drivers, it cannot use a temporary alias,
 // because Docker cannot add a name@digest reference to an existing image.
 func (d *docker) pull(ctx context.Context, s setup, wanted oci.Image, grant string) error {

@@ -111,6 +111,26 @@ func (a *dockerAPI) post(ctx context.Context, path string, query url.Values, hea
 	}
 }
 
+// imageTags returns the tags of the images that the list endpoint at path returns.
+func (a *dockerAPI) imageTags(ctx context.Context, path string, query url.Values) ([]string, error) {
+	r, err := a.send(ctx, http.MethodGet, path, query, nil)
+	if err != nil {
+		return nil, fmt.Errorf("GET %s: %w", path, err)
+	}
+	defer func() { _ = r.Body.Close() }()
+
+	var list []struct{ RepoTags []string }
+	if err := json.NewDecoder(r.Body).Decode(&list); err != nil {
+		return nil, err
+	}
+
+	var tags []string
+	for _, entry := range list {
+		tags = append(tags, entry.RepoTags...)
+	}
+	return tags, nil
+}
+
 // containers returns the running containers. It inspects each container only once, and caches the result.
 func (a *dockerAPI) containers(ctx context.Context) ([]container, error) {
 	var list []struct{ ID string }

@@ -27,6 +27,8 @@ type driver interface {
 	names(s setup, repo oci.Repository) []string
 	// inspect looks up an image by name or ID. If the image is not found, the result has an empty ID.
 	inspect(ctx context.Context, name string) (image, error)
+	// listTags returns the names of the engine's tags. It may omit names that cannot refer to any of the pins.
+	listTags(ctx context.Context, pins []oci.Image) ([]string, error)
 	containers(ctx context.Context) ([]container, error)
 	// pull makes the engine pull an image from the node, and blocks until the image is unpacked.
 	pull(ctx context.Context, s setup, wanted oci.Image, grant string) error
@@ -37,6 +39,7 @@ type driver interface {
 // setup holds the node and container engine settings that affect pulls.
 type setup struct {
 	registry   netip.AddrPort // the node's registry address
+	naming     p2pengineapi.Naming
 	storageDir string
 	noMirror   bool
 	// otherSnapshotter is true if the engine is known to use a snapshotter other than p2pengine's.
@@ -115,11 +118,8 @@ func (s setup) localhost() string {
 // zero Image if name is not a valid image name, for example if it is an image ID.
 func (s setup) farmName(name string) oci.Image {
 	address, rest, _ := strings.Cut(name, "/")
-	switch {
-	case p2pengineapi.IsGrantAddress(address):
+	if p2pengineapi.IsGrantAddress(address) {
 		name = p2pengineapi.GrantPath(rest)
-	case address == s.localhost(), address == s.registry.String():
-		name = rest
 	}
 
 	parsed, _ := reference.ParseAnyReference(name)
@@ -128,11 +128,21 @@ func (s setup) farmName(name string) oci.Image {
 		return oci.Image{}
 	}
 
-	i, err := oci.ParseImage(named.String())
-	if err != nil {
-		return oci.Image{}
+	repo, match := s.naming.Resolve(reference.Domain(named), reference.Path(named))
+	if match == p2pengineapi.Unrelated {
+		if address == s.localhost() || address == s.registry.String() { // an older node sends no naming
+			return s.farmName(rest)
+		}
+
+		var err error
+		if repo, err = oci.ParseRepository(reference.Domain(named), reference.Path(named)); err != nil {
+			return oci.Image{}
+		}
 	}
-	return i.ByDigest()
+
+	_, digest, _ := strings.Cut(name, "@")
+	d, _ := oci.ParseDigest(digest)
+	return oci.Image{Repository: repo, Digest: d}
 }
 
 // digestsOf returns the image's canonical name@digest references. There are several if the image was pulled from

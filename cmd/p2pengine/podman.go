@@ -48,6 +48,11 @@ func (p podman) inspect(ctx context.Context, name string) (image, error) {
 	return image{id: response.ID, name: name, repoDigests: response.RepoDigests, digest: d}, err
 }
 
+// listTags uses no filters, because Podman 4 lists only the images that match all of them.
+func (p podman) listTags(ctx context.Context, _ []oci.Image) ([]string, error) {
+	return p.imageTags(ctx, libpod+"/images/json", nil)
+}
+
 // pull pulls the image under a temporary name (see grantName), then replaces that name with a tag such as
 // pullonce-9c1e0f3a77b2.
 //

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"maps"
 	"slices"
 
 	"github.com/pullonce/pullonce/internal/oci"
@@ -12,8 +13,9 @@ import (
 
 // A store provides access to the engine's images by the canonical names that the farm uses.
 type store struct {
-	engine driver
-	setup  setup
+	engine  driver
+	setup   setup
+	aliases map[oci.Image][]tagName // by tag
 }
 
 // find looks up wanted by digest. If the engine does not have it, the result has an empty ID.
@@ -39,45 +41,85 @@ func (s store) pull(ctx context.Context, wanted oci.Image, grant string) error {
 	return err
 }
 
-// moveTags points each tag in order.Tags at image i. It returns the full names of the tags that changed.
-func (s store) moveTags(ctx context.Context, i image, order p2pengineapi.Order) (moved []string, err error) {
-	for _, name := range s.engine.names(s.setup, order.Image.Repository) {
-		for _, tag := range order.Tags {
-			now, err := s.engine.inspect(ctx, name+":"+tag)
-			if err == nil && now.id == i.id {
-				continue
-			}
-
-			if err := s.engine.tag(ctx, i, name, tag); err != nil {
-				return moved, fmt.Errorf("move the tag %s:%s: %w", name, tag, err)
-			}
-			moved = append(moved, name+":"+tag)
+// namesOf returns the engine's usual names for a tag, followed by its aliases.
+func (s store) namesOf(tag oci.Image) []tagName {
+	var names []tagName
+	usual := s.engine.names(s.setup, tag.Repository)
+	for _, name := range usual {
+		names = append(names, tagName{repository: name, isCertain: true})
+	}
+	for _, alias := range s.aliases[tag] {
+		if !slices.Contains(usual, alias.repository) {
+			names = append(names, alias)
 		}
 	}
-	return moved, nil
+	return names
 }
 
-// tags returns the digest that each pinned tag resolves to in the engine. An engine may store the same tag under two
-// repository names. If only one of them matches the pin, the mismatching digest is returned.
-func (s store) tags(ctx context.Context, pins []oci.Image) (map[oci.Image]oci.Digest, error) {
-	tags := map[oci.Image]oci.Digest{}
-	for _, pin := range pins {
-		for _, name := range s.engine.names(s.setup, pin.Repository) {
-			found, err := s.engine.inspect(ctx, name+":"+pin.Tag)
-			if err != nil {
-				return nil, err
-			}
-			if found.id == "" {
-				continue
-			}
-
-			d := s.identify(found, pin.Repository, []oci.Image{pin.ByDigest()}).Digest
-			if tags[pin.ByTag()] = d; d != pin.Digest {
-				break
+// moveTags points each tag in order.Tags at image i. It returns the full names of the tags that changed. If it cannot
+// move a tag, it continues with the others.
+func (s store) moveTags(ctx context.Context, i image, order p2pengineapi.Order) (moved []string, _ error) {
+	var errs []error
+	for _, tag := range order.Tags {
+		for _, name := range s.namesOf(oci.Image{Repository: order.Image.Repository, Tag: tag}) {
+			full := name.repository + ":" + tag
+			switch changed, err := s.moveTag(ctx, i, name, tag); {
+			case err != nil:
+				errs = append(errs, fmt.Errorf("move the tag %s: %w", full, err))
+			case changed:
+				moved = append(moved, full)
 			}
 		}
 	}
-	return tags, nil
+	return moved, errors.Join(errs...)
+}
+
+func (s store) moveTag(ctx context.Context, i image, name tagName, tag string) (changed bool, _ error) {
+	if !name.isCertain {
+		return false, nil
+	}
+
+	now, err := s.engine.inspect(ctx, name.repository+":"+tag)
+	switch {
+	case name.isAlias && now.id == "": // it may have been removed since it was listed
+		return false, err
+	case err == nil && now.id == i.id:
+		return false, nil
+	}
+	return true, s.engine.tag(ctx, i, name.repository, tag)
+}
+
+// reportTags sets r.Tags and r.TagNames.
+func (s store) reportTags(ctx context.Context, pins []oci.Image, r *p2pengineapi.Report) error {
+	r.Tags = map[oci.Image]oci.Digest{}
+	r.TagNames = map[string]oci.Image{}
+	for _, pin := range pins {
+		names := map[string]oci.Image{}
+		matches := true
+		for _, name := range s.namesOf(pin.ByTag()) {
+			full := name.repository + ":" + pin.Tag
+			found, err := s.engine.inspect(ctx, full)
+			switch {
+			case err != nil && !name.isAlias:
+				return err
+			case err == nil && found.id == "":
+				continue
+			}
+
+			// An alias that cannot be inspected counts as an image without a digest.
+			d := s.identify(found, pin.Repository, []oci.Image{pin.ByDigest()}).Digest
+			names[full] = pin.At(d)
+			if matches {
+				r.Tags[pin.ByTag()] = d
+				matches = d == pin.Digest
+			}
+		}
+
+		if !matches {
+			maps.Copy(r.TagNames, names)
+		}
+	}
+	return nil
 }
 
 // running returns the number of running containers for each image, keyed by digest reference.

@@ -52,6 +52,7 @@ type worker struct {
 	setup       setup
 	setupReadAt time.Time
 	orders      p2pengineapi.Orders
+	tags        tagList
 	pull        *pull // nil if no pull is in flight
 	failures    map[oci.Image]failure
 	problem     string // most recently logged problem
@@ -88,7 +89,7 @@ func (w *worker) run(ctx context.Context) {
 		case !errors.Is(err, context.Canceled):
 			// Drop the stale orders. Otherwise, the worker would revert any tag that an operator changes manually while
 			// the node is down.
-			w.orders = p2pengineapi.Orders{}
+			w.orders = p2pengineapi.Orders{Naming: w.orders.Naming}
 			w.logProblem(err.Error())
 			_ = sleep.For(ctx, nodeRetryDelay)
 		}
@@ -163,9 +164,13 @@ func (w *worker) reconcile(ctx context.Context) (p2pengineapi.Report, error) {
 		return p2pengineapi.Report{}, err
 	}
 
-	s := store{w.engine, w.setup}
+	w.setup.naming = w.orders.Naming
+	w.tags.refresh(ctx, w.engine, w.orders, w.log)
+
+	s := store{w.engine, w.setup, w.setup.aliases(w.tags.names)}
 	report := p2pengineapi.Report{NoMirror: w.setup.noMirror, Images: map[oci.Image]p2pengineapi.ImageState{}}
 	report.OtherSnapshotter = w.setup.otherSnapshotter
+	report.NoTagList = w.tags.failed
 
 	for _, order := range w.orders.Images {
 		found, err := s.find(ctx, order.Image)
@@ -190,8 +195,8 @@ func (w *worker) reconcile(ctx context.Context) (p2pengineapi.Report, error) {
 		report.Images[order.Image] = state
 	}
 
-	var err error
-	if report.Tags, err = s.tags(ctx, w.orders.Pins); err != nil {
+	err := s.reportTags(ctx, w.orders.Pins, &report)
+	if err != nil {
 		return p2pengineapi.Report{}, err
 	}
 	report.Running, err = s.running(ctx, w.orders)
@@ -293,7 +298,7 @@ func (w *worker) startPull(ctx context.Context, states map[oci.Image]p2pengineap
 	p := &pull{image: order.Image, cancel: cancel, done: make(chan struct{})}
 	w.pull = p
 
-	s := store{w.engine, w.setup}
+	s := store{engine: w.engine, setup: w.setup}
 	grant := order.Grant
 	go func() {
 		defer close(p.done)

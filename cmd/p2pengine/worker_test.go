@@ -7,6 +7,7 @@ import (
 	"log/slog"
 	"maps"
 	"net/netip"
+	"slices"
 	"strings"
 	"sync"
 	"testing"
@@ -46,6 +47,11 @@ type host struct {
 	pulls   int // number of pulls started
 	pulling int // number of pulls in progress
 	calls   int // number of calls to describe and containers
+
+	naming  p2pengineapi.Naming
+	running []container
+	lists   int                         // number of calls to listTags
+	onList  func(context.Context) error // may be nil
 }
 
 // startHost runs a worker for the duration of the test. The engine initially contains the given images.
@@ -54,6 +60,7 @@ func startHost(t *testing.T, present ...oci.Image) *host {
 		ordersChanged: make(chan struct{}, 1),
 		images:        map[string]oci.Image{},
 		orders:        p2pengineapi.Orders{Version: "none"},
+		naming:        naming(oci.DockerHub, "127.0.0.1:5000"),
 	}
 	for _, i := range present {
 		h.images[i.String()] = i
@@ -77,10 +84,17 @@ func (h *host) locked(f func()) {
 // setOrders gives the worker new instructions and waits until it has processed them. It does not advance virtual time.
 func (h *host) setOrders(orders ...p2pengineapi.Order) {
 	synctest.Wait()
-	for i := range orders {
+	var pins []oci.Image
+	for i, o := range orders {
 		orders[i].Grant = testGrant
+		for _, tag := range o.Tags {
+			pins = append(pins, oci.Image{Repository: o.Image.Repository, Tag: tag, Digest: o.Image.Digest})
+		}
 	}
-	h.locked(func() { h.orders = p2pengineapi.Orders{Version: fmt.Sprint(orders), Images: orders} })
+
+	h.locked(func() {
+		h.orders = p2pengineapi.Orders{Version: fmt.Sprint(orders), Images: orders, Pins: pins, Naming: h.naming}
+	})
 	h.ordersChanged <- struct{}{}
 	synctest.Wait()
 }
@@ -123,18 +137,40 @@ func (h *host) describe(context.Context, engineconfig.Mirror) (setup, error) {
 	return setup{}, nil
 }
 
-func (h *host) containers(context.Context) ([]container, error) {
-	h.locked(func() { h.calls++ })
-	return nil, nil
+func (h *host) containers(context.Context) (running []container, _ error) {
+	h.locked(func() {
+		h.calls++
+		running = h.running
+	})
+	return running, nil
 }
 
-func (h *host) inspect(_ context.Context, name string) (found image, _ error) {
-	h.locked(func() { found.id = h.images[name].Digest.String() })
-	return found, nil
+func (h *host) listTags(ctx context.Context, _ []oci.Image) (names []string, _ error) {
+	var onList func(context.Context) error
+	h.locked(func() {
+		h.lists++
+		names = slices.Collect(maps.Keys(h.images))
+		onList = h.onList
+	})
+
+	if onList != nil {
+		if err := onList(ctx); err != nil {
+			return nil, err
+		}
+	}
+	return names, nil
+}
+
+func (h *host) inspect(ctx context.Context, name string) (found image, _ error) {
+	h.locked(func() {
+		d := h.images[name].Digest
+		found = image{id: d.String(), name: name, digest: d}
+	})
+	return found, ctx.Err()
 }
 
 func (h *host) tag(_ context.Context, i image, name, tag string) error {
-	h.locked(func() { h.images[name+":"+tag] = h.images[name+"@"+i.id] })
+	h.locked(func() { h.images[name+":"+tag] = h.images[i.name] })
 	return nil
 }
 
@@ -258,13 +294,15 @@ func TestWorkerPollsRarelyWhenIdle(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		h := startHost(t)
 		h.advance(time.Hour)
-		if h.calls > 8*60 {
-			t.Errorf("idle worker called the engine %d times in an hour; want at most 480", h.calls)
+		if h.calls > 8*60 || h.lists > 0 {
+			t.Errorf("idle worker made %d calls and listed the tags %d times in an hour; want at most 480 and 0",
+				h.calls, h.lists)
 		}
 	})
 }
 
-func TestImageNamesFromEngineAreNormalized(t *testing.T) {
+// An older node does not send its naming rules.
+func TestFarmNameWithoutNaming(t *testing.T) {
 	s := setup{registry: netip.MustParseAddrPort("127.0.0.1:5000")}
 	d := webImage("1").Digest
 	for name, want := range map[string]string{

@@ -45,6 +45,8 @@ type EngineStatus struct {
 	// NoSnapshotter indicates that fast start is expected on the host, but the engine is not using the p2pengine
 	// snapshotter.
 	NoSnapshotter bool `json:"no_snapshotter,omitempty"`
+	// NoTagList indicates that the engine cannot list its tags, so p2pengine may miss some names of a pinned tag.
+	NoTagList bool `json:"no_tag_list,omitempty"`
 	// MismatchedPins lists pins, by short digest, for which the engine has a different image under the pinned tag.
 	MismatchedPins []string `json:"mismatched_pins,omitempty"`
 	// OutdatedByPin has an entry for each pinned tag that has running containers, keyed by the pin's short digest. The

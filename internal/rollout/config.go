@@ -32,6 +32,8 @@ type Config struct {
 	// local node.
 	Names    oci.Names
 	Registry string
+	// Listen lists all of the registry's addresses, as "ip:port".
+	Listen []string
 	// Platform is this host's platform, as "os/architecture[/variant]". Default: Linux on this program's architecture.
 	Platform string
 	// Copies is the number of servers that store the layers of each image that is pinned or used by a container.

@@ -138,7 +138,7 @@ func (d *Dispatcher) engineJobs() []warmupJob {
 // orders returns the current orders for p2pengine. If this host's engine must have an image that is pinned, the order
 // for that image includes the pinned tags, so that the engine applies them to its copy.
 func (d *Dispatcher) orders() p2pengineapi.Orders {
-	var orders p2pengineapi.Orders
+	orders := p2pengineapi.Orders{Naming: p2pengineapi.NewNaming(d.cfg.Names, d.cfg.Listen)}
 	tags := map[oci.Image][]string{}
 	for _, pin := range d.follower.latest().plan.sortedPins() {
 		orders.Pins = append(orders.Pins, pin.Name)
@@ -230,19 +230,37 @@ func (d *Dispatcher) awaitEngineTags(ctx context.Context, images []oci.Image) er
 	d.changed.await(ctx, tagWait, func() bool { return d.lastReport().Version == d.orders().Version })
 
 	r := d.lastReport()
+	isCurrent := r.Version == d.orders().Version
 	jobs := d.engineJobs()
 	var errs []error
 	for _, image := range pinned {
 		mustMove := slices.ContainsFunc(jobs, func(w warmupJob) bool { return w.Image.ByDigest() == image.ByDigest() })
-		if mustMove && r.Tags[image.ByTag()] != image.Digest {
-			reason := cmp.Or(r.Error, r.Images[image.ByDigest()].Error,
-				"p2pengine will update the tag once the engine has the image")
-			errs = append(errs, fmt.Errorf("the tag %s has not been updated in the container engine: %s",
-				image.ByTag(), reason))
+		state := r.Images[image.ByDigest()]
+		// The tag can have the right digest while the image is missing, if it refers to another platform.
+		if !mustMove || state.Present && r.Tags[image.ByTag()] == image.Digest {
+			continue
 		}
+
+		reason := "p2pengine will update the tag once the engine has the image"
+		if name := outdatedName(r, image); name != "" && state.Present && isCurrent {
+			reason = fmt.Sprintf("p2pengine does not move %.400q, which may belong to another farm; "+
+				"pull or remove that tag", name)
+		}
+		errs = append(errs, fmt.Errorf("the tag %s has not been updated in the container engine: %s",
+			image.ByTag(), cmp.Or(r.Error, state.Error, reason)))
 	}
 
 	return errors.Join(errs...)
+}
+
+// outdatedName returns the first of the engine's names for pin's tag that has another digest, or "" if there is none.
+func outdatedName(r p2pengineapi.Report, pin oci.Image) string {
+	for _, name := range slices.Sorted(maps.Keys(r.TagNames)) {
+		if has := r.TagNames[name]; has.ByTag() == pin.ByTag() && has != pin {
+			return name
+		}
+	}
+	return ""
 }
 
 // describeEngine returns the state of this host's engine. It includes only tags and containers from the same
@@ -306,6 +324,7 @@ func (d *Dispatcher) EngineStatus() imageapi.EngineStatus {
 	s.Name = r.Engine
 	s.Error = r.Error
 	s.NoMirror = r.NoMirror
+	s.NoTagList = r.NoTagList
 
 	p := d.follower.latest().plan
 	for _, pin := range p.sortedPins() {
@@ -320,7 +339,8 @@ func (d *Dispatcher) EngineStatus() imageapi.EngineStatus {
 		if slices.ContainsFunc(slices.Collect(maps.Keys(r.Running)), b.Covers) {
 			s.BlockedRunning = append(s.BlockedRunning, short)
 		}
-		if r.Tags[b.Name] == b.Digest {
+		isBlockedTag := func(has oci.Image) bool { return has.ByTag() == b.Name && b.Covers(has) }
+		if r.Tags[b.Name] == b.Digest || slices.ContainsFunc(slices.Collect(maps.Values(r.TagNames)), isBlockedTag) {
 			s.BlockedTagged = append(s.BlockedTagged, short)
 		}
 	}

@@ -12,6 +12,7 @@ import (
 	"github.com/pullonce/pullonce/internal/catalog/state"
 	"github.com/pullonce/pullonce/internal/imageapi"
 	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/internal/rollout/p2pengineapi"
 )
 
 // withShortDigest matches a name whose SHA-256 digest is abbreviated or lacks the algorithm prefix.
@@ -41,8 +42,7 @@ func (o *Operator) parseName(text string) (image oci.Image, short string, err er
 			err = errors.New("a digest must have at least six hex digits")
 		}
 		if errors.Is(err, oci.ErrNameUnknown) {
-			err = fmt.Errorf("%w; if you trust it, run p2pctl setup --registry HOST on all hosts (see own-images.md)",
-				err)
+			err = fmt.Errorf("%w; %s", err, o.adviseOnAddress(text))
 		}
 		return image, "", fmt.Errorf("%w image %.200q: %w", imageapi.ErrInvalid, text, err)
 	}
@@ -51,6 +51,22 @@ func (o *Operator) parseName(text string) (image oci.Image, short string, err er
 		image.Digest = oci.Digest{}
 	}
 	return image, short, nil
+}
+
+// adviseOnAddress returns advice for an image name that begins with an unknown registry. That may be an address under
+// which engines reach the farm, such as farm.internal:5000.
+func (o *Operator) adviseOnAddress(text string) string {
+	address, path, _ := strings.Cut(text, "/")
+	version := ""
+	if i := strings.IndexAny(path, ":@"); i >= 0 {
+		path, version = path[:i], path[i:]
+	}
+
+	repo, match := p2pengineapi.NewNaming(o.cfg.Names, o.cfg.Listen).Resolve(address, path)
+	if match == p2pengineapi.Unrelated {
+		return "if you trust it, run p2pctl setup --registry HOST on all hosts (see own-images.md)"
+	}
+	return "for the image in this farm, use the name " + repo.String() + version
 }
 
 // parseOne returns the request's single image. Operators may specify a full digest without a repository. Deployers may

@@ -50,7 +50,8 @@ func AttachP2pengine(t *testing.T, f *Farm, n *Node) *ScriptedP2pengine {
 	return e
 }
 
-// nextReport applies the tags that the node has requested and returns a copy of the engine's status report.
+// nextReport applies the tags that the node has requested and returns a copy of the engine's status report. The names
+// in Report.TagNames are not moved.
 func (e *ScriptedP2pengine) nextReport(resend context.CancelFunc) p2pengineapi.Report {
 	e.mu.Lock()
 	defer e.mu.Unlock()
@@ -69,6 +70,12 @@ func (e *ScriptedP2pengine) nextReport(resend context.CancelFunc) p2pengineapi.R
 	r.Images = maps.Clone(r.Images)
 	r.Tags = maps.Clone(r.Tags)
 	r.Running = maps.Clone(r.Running)
+	r.TagNames = maps.Clone(r.TagNames)
+	for _, has := range r.TagNames {
+		if !slices.Contains(e.Orders.Pins, has) {
+			r.Tags[has.ByTag()] = has.Digest
+		}
+	}
 	e.resend = resend
 	return r
 }

@@ -43,6 +43,9 @@ func (s *assessment) checkEngine(n *adminapi.NodeStatus) {
 	case len(e.MismatchedPins) > 0:
 		s.notify(adminapi.WarnTag, n.ID,
 			"the engine's local tag has a different digest from the pinned image "+summarizeList(e.MismatchedPins))
+	case e.NoTagList:
+		s.notify(adminapi.WarnEngine, n.ID,
+			"p2pengine cannot list the engine's images, so some tags may not follow their pins")
 	}
 }
 

@@ -25,6 +25,8 @@ type Orders struct {
 	// Pins lists all pinned and blocked tags, with their digests. p2pengine reports their state in Report.Tags, but
 	// changes only the tags in Order.Tags.
 	Pins []oci.Image `json:"pins,omitempty"`
+	// Naming lets p2pengine recognize the other names that the engine has for these images.
+	Naming Naming `json:"naming,omitzero"`
 }
 
 // Validate checks that all images in o have digests and that all tags are valid. This matters because p2pengine runs as
@@ -88,8 +90,14 @@ type Report struct {
 	Images map[oci.Image]ImageState `json:"images,omitempty"`
 	// Tags reports which image each tag in Orders.Pins points to in the engine. Keys are names without a digest, and
 	// tags that the engine lacks are omitted. Each value is the image's digest, or zero if it has none, as with a local
-	// build. If the image has several digests, the pinned digest is preferred.
+	// build. If the image has several digests, the pinned digest is preferred. If the tag has several names in the
+	// engine, a name that differs from Orders.Pins is preferred.
 	Tags map[oci.Image]oci.Digest `json:"tags,omitempty"`
+	// TagNames has the details for each tag that differs from Orders.Pins. It maps all of the engine's names for the
+	// tag to the farm's name, with the digest that the engine has under that name.
+	TagNames map[string]oci.Image `json:"tag_names,omitempty"`
+	// NoTagList indicates that the engine cannot list its tags, so Tags may omit some of their names.
+	NoTagList bool `json:"no_tag_list,omitempty"`
 	// Running holds the number of running containers for each image. Keys are image names as used in the farm, with a
 	// digest and no tag. Images without a digest are omitted.
 	Running map[oci.Image]int `json:"running,omitempty"`

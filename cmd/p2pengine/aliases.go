@@ -1,0 +1,89 @@
+package main
+
+import (
+	"context"
+	"fmt"
+	"log/slog"
+	"time"
+
+	"github.com/distribution/reference"
+
+	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/internal/rollout/p2pengineapi"
+)
+
+const (
+	// listInterval is how often the worker lists the engine's tags while the pins are unchanged.
+	listInterval = time.Minute
+	// listTimeout limits that call. It is less than p2pengineapi.MaxWait, because the node considers p2pengine stopped
+	// if a report is late by that much.
+	listTimeout = 8 * time.Second
+)
+
+// A tagList caches the names of the engine's tags, because listing them is expensive. The names may be outdated.
+type tagList struct {
+	names    []string
+	failed   bool   // whether the last attempt failed
+	pins     string // describes the orders at the last attempt
+	listedAt time.Time
+}
+
+// refresh lists the engine's tags if there are pins, and the pins have changed or listInterval has passed. If that
+// fails, it keeps the previous names: a single corrupt image makes Podman's list fail, which must not stop other work.
+func (l *tagList) refresh(ctx context.Context, engine driver, orders p2pengineapi.Orders, log *slog.Logger) {
+	if len(orders.Pins) == 0 {
+		*l = tagList{names: l.names}
+		return
+	}
+
+	pins := fmt.Sprint(orders.Pins)
+	for _, order := range orders.Images {
+		if len(order.Tags) > 0 { // warming an image that is already pinned changes only this field
+			pins += fmt.Sprint(order.Image, order.Tags)
+		}
+	}
+	if pins == l.pins && time.Since(l.listedAt) < listInterval {
+		return
+	}
+
+	ctx, cancel := context.WithTimeout(ctx, listTimeout)
+	defer cancel()
+
+	names, err := engine.listTags(ctx, orders.Pins)
+	if err == nil {
+		l.names = names
+	} else if !l.failed {
+		log.Warn("cannot list the engine's images; some tags may not follow their pins", slog.Any("error", err))
+	}
+	l.failed = err != nil
+	l.pins = pins
+	l.listedAt = time.Now()
+}
+
+// A tagName is one of the names that the engine may have for a tag in the farm.
+type tagName struct {
+	repository string // as the engine names it
+	// isAlias is false for the names from driver.names. p2pengine creates those tags, but never an alias.
+	isAlias bool
+	// isCertain is false if the name may belong to another farm. p2pengine reports such a tag, but never moves it.
+	isCertain bool
+}
+
+// aliases groups the engine's tags by the farm's tag that they refer to. It omits the tags of other registries.
+func (s setup) aliases(tags []string) map[oci.Image][]tagName {
+	aliases := map[oci.Image][]tagName{}
+	for _, text := range tags {
+		parsed, _ := reference.ParseNormalizedNamed(text)
+		named, ok := parsed.(reference.NamedTagged)
+		if !ok {
+			continue
+		}
+
+		repo, match := s.naming.Resolve(reference.Domain(named), reference.Path(named))
+		if match != p2pengineapi.Unrelated {
+			tag := oci.Image{Repository: repo, Tag: named.Tag()}
+			aliases[tag] = append(aliases[tag], tagName{named.Name(), true, match == p2pengineapi.Certain})
+		}
+	}
+	return aliases
+}
