@@ -123,6 +123,9 @@ func (c containerd) pull(ctx context.Context, s setup, wanted oci.Image, grant s
 	return err
 }
 
+// findPulled finds nothing. It is not needed, because CRI shows only the images for the host's platform.
+func (containerd) findPulled(context.Context, setup, oci.Image) (image, error) { return image{}, nil }
+
 func (c containerd) tag(ctx context.Context, i image, name, tag string) error {
 	return c.addName(ctx, i, name+":"+tag)
 }

@@ -1,11 +1,13 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"encoding/json"
 	"net/http"
 	"net/url"
 	"path/filepath"
+	"runtime"
 	"slices"
 	"strings"
 	"sync/atomic"
@@ -62,8 +64,8 @@ func (*docker) names(s setup, repo oci.Repository) []string {
 
 func (d *docker) inspect(ctx context.Context, name string) (image, error) {
 	var response struct {
-		ID          string
-		RepoDigests []string
+		ID, Architecture string
+		RepoDigests      []string
 	}
 	err := d.get(ctx, "/images/"+name+"/json", &response)
 	if isNotFound(err) {
@@ -71,6 +73,7 @@ func (d *docker) inspect(ctx context.Context, name string) (image, error) {
 	}
 
 	i := image{id: response.ID, name: name, repoDigests: response.RepoDigests}
+	i.mayBeForeign = i.id != "" && response.Architecture != runtime.GOARCH
 	if d.containerdStore.Load() {
 		i.digest, _ = oci.ParseDigest(response.ID)
 	}
@@ -102,9 +105,26 @@ func aliasPatterns(pins []oci.Image) map[string]bool {
 
 // pull pulls the image directly under its final name. Unlike the other drivers, it cannot use a temporary alias,
 // because Docker cannot add a name@digest reference to an existing image.
+//
+// If that name may refer to another platform afterwards, pull also pulls the grant name, and keeps it. The classic
+// image store cannot change an existing name@digest reference, so the first pull fails in that case.
 func (d *docker) pull(ctx context.Context, s setup, wanted oci.Image, grant string) error {
-	query := url.Values{"fromImage": {d.names(s, wanted.Repository)[0]}, "tag": {wanted.Digest.String()}}
-	return d.post(ctx, "/images/create", query, http.Header{"User-Agent": {p2pengineapi.UserAgent(grant)}})
+	pullAs := func(name string) error {
+		query := url.Values{"fromImage": {name}, "tag": {wanted.Digest.String()}}
+		return d.post(ctx, "/images/create", query, http.Header{"User-Agent": {p2pengineapi.UserAgent(grant)}})
+	}
+
+	usual := d.names(s, wanted.Repository)[0]
+	pullErr := pullAs(usual)
+	found, err := d.inspect(ctx, usual+"@"+wanted.Digest.String())
+	if !found.mayBeForeign {
+		return cmp.Or(pullErr, err)
+	}
+	return pullAs(p2pengineapi.GrantName(s.registry, wanted.Repository))
+}
+
+func (d *docker) findPulled(ctx context.Context, s setup, wanted oci.Image) (image, error) {
+	return d.inspect(ctx, s.grantName(wanted))
 }
 
 func (d *docker) tag(ctx context.Context, i image, name, tag string) error {

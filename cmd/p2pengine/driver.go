@@ -32,6 +32,9 @@ type driver interface {
 	containers(ctx context.Context) ([]container, error)
 	// pull makes the engine pull an image from the node, and blocks until the image is unpacked.
 	pull(ctx context.Context, s setup, wanted oci.Image, grant string) error
+	// findPulled looks up wanted under a name that only pull creates. The result is therefore the engine's own choice
+	// for this host, whatever its architecture. If there is no such name, the result has an empty ID.
+	findPulled(ctx context.Context, s setup, wanted oci.Image) (image, error)
 	// tag tags an existing image as name:tag.
 	tag(ctx context.Context, i image, name, tag string) error
 }
@@ -52,6 +55,9 @@ type image struct {
 	name        string     // the name or ID that was looked up
 	repoDigests []string   // references of the form name@digest
 	digest      oci.Digest // some engines report this even for an image with no names
+	// mayBeForeign is true if the image has another architecture than this host. It is also true if the architecture is
+	// empty, which Docker 29 reports if it has only other platforms.
+	mayBeForeign bool
 }
 
 type container struct {

@@ -6,6 +6,8 @@ import (
 	"encoding/json"
 	"net/http"
 	"net/url"
+	"runtime"
+	"slices"
 
 	"github.com/pullonce/pullonce/internal/engine/engineconfig"
 	"github.com/pullonce/pullonce/internal/oci"
@@ -36,16 +38,18 @@ func (podman) names(_ setup, repo oci.Repository) []string { return []string{rep
 
 func (p podman) inspect(ctx context.Context, name string) (image, error) {
 	var response struct {
-		ID, Digest  string
-		RepoDigests []string
+		ID, Digest, Architecture string
+		RepoDigests              []string
 	}
 	err := p.get(ctx, libpod+"/images/"+name+"/json", &response)
 	if isNotFound(err) {
 		return image{}, nil
 	}
 
-	d, _ := oci.ParseDigest(response.Digest)
-	return image{id: response.ID, name: name, repoDigests: response.RepoDigests, digest: d}, err
+	i := image{id: response.ID, name: name, repoDigests: response.RepoDigests}
+	i.digest, _ = oci.ParseDigest(response.Digest)
+	i.mayBeForeign = response.Architecture != runtime.GOARCH
+	return i, err
 }
 
 // listTags uses no filters, because Podman 4 lists only the images that match all of them.
@@ -71,8 +75,7 @@ func (p podman) pull(ctx context.Context, s setup, wanted oci.Image, grant strin
 		return err
 	}
 
-	err = p.tag(ctx, image{id: name}, wanted.Repository.String(), "pullonce-"+wanted.Digest.Hex()[:12])
-	if err != nil {
+	if err := p.tag(ctx, image{id: name}, wanted.Repository.String(), ownTag(wanted)); err != nil {
 		return err
 	}
 
@@ -81,6 +84,17 @@ func (p podman) pull(ctx context.Context, s setup, wanted oci.Image, grant strin
 		"tag":  {wanted.Digest.Hex()},
 	}
 	return p.post(ctx, libpod+"/images/"+name+"/untag", query, nil)
+}
+
+func ownTag(i oci.Image) string { return "pullonce-" + i.Digest.Hex()[:12] }
+
+// findPulled verifies the digest, because the tag contains only a part of it, and users can move the tag.
+func (p podman) findPulled(ctx context.Context, _ setup, wanted oci.Image) (image, error) {
+	found, err := p.inspect(ctx, wanted.Repository.String()+":"+ownTag(wanted))
+	if err != nil || !slices.Contains(found.repoDigests, wanted.String()) {
+		return image{}, err
+	}
+	return found, nil
 }
 
 func (p podman) tag(ctx context.Context, i image, name, tag string) error {

@@ -18,14 +18,18 @@ type store struct {
 	aliases map[oci.Image][]tagName // by tag
 }
 
-// find looks up wanted by digest. If the engine does not have it, the result has an empty ID.
+// find looks up this host's platform of wanted by digest. If the engine does not have it, the result has an empty ID.
+//
+// Another architecture is only a reason to pull, because an image's configuration may be mislabelled. After the pull,
+// find accepts the image that the engine chose.
 func (s store) find(ctx context.Context, wanted oci.Image) (image, error) {
 	for _, name := range s.engine.names(s.setup, wanted.Repository) {
-		if found, err := s.engine.inspect(ctx, name+"@"+wanted.Digest.String()); err != nil || found.id != "" {
+		found, err := s.engine.inspect(ctx, name+"@"+wanted.Digest.String())
+		if err != nil || found.id != "" && !found.mayBeForeign {
 			return found, err
 		}
 	}
-	return image{}, nil
+	return s.engine.findPulled(ctx, s.setup, wanted)
 }
 
 // pull pulls an image and verifies that the engine can find it by digest. Without this check, an image that still

@@ -169,6 +169,8 @@ func (h *host) inspect(ctx context.Context, name string) (found image, _ error) 
 	return found, ctx.Err()
 }
 
+func (*host) findPulled(context.Context, setup, oci.Image) (image, error) { return image{}, nil }
+
 func (h *host) tag(_ context.Context, i image, name, tag string) error {
 	h.locked(func() { h.images[name+":"+tag] = h.images[i.name] })
 	return nil
