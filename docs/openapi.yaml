@@ -906,6 +906,8 @@ components:
           items:
             $ref: '#/components/schemas/p2pengineapi.Order'
           type: array
+        naming:
+          $ref: '#/components/schemas/p2pengineapi.Naming'
         pins:
           items:
             type: string
@@ -1464,6 +1466,8 @@ components:
           type: boolean
         no_snapshotter:
           type: boolean
+        no_tag_list:
+          type: boolean
         outdated_by_pin:
           additionalProperties:
             type: boolean
@@ -1838,6 +1842,21 @@ components:
         present:
           type: boolean
       type: object
+    p2pengineapi.Naming:
+      properties:
+        default_upstream:
+          type: string
+        hosted_prefix:
+          type: string
+        listen:
+          items:
+            type: string
+          type: array
+        upstreams:
+          items:
+            type: string
+          type: array
+      type: object
     p2pengineapi.Order:
       properties:
         bytes:
@@ -1872,11 +1891,17 @@ components:
           type: string
         no_mirror:
           type: boolean
+        no_tag_list:
+          type: boolean
         other_snapshotter:
           type: boolean
         running:
           additionalProperties:
             type: integer
+          type: object
+        tag_names:
+          additionalProperties:
+            type: string
           type: object
         tags:
           additionalProperties:
