@@ -90,7 +90,8 @@ func checkNames(t *testing.T, n p2pengineapi.Naming, cases []nameCase) {
 }
 
 func TestAliasesInGuides(t *testing.T) {
-	checkNames(t, naming(oci.DockerHub, "127.0.0.1:5000", "127.0.0.2:5001", "10.0.0.1:5443", "127.0.0.1:80"), []nameCase{
+	n := naming(oci.DockerHub, "127.0.0.1:5000", "127.0.0.2:5001", "10.0.0.1:5443", "127.0.0.1:80")
+	checkNames(t, n, []nameCase{
 		{"docker.io/team/app", "docker.io/team/app", true},
 		{"registry-1.docker.io/team/app", "docker.io/team/app", true},
 		{"registry.hub.docker.com/library/nginx", "docker.io/library/nginx", true},

@@ -59,8 +59,9 @@ func TestDockerPullsAgainForOtherArchitecture(t *testing.T) {
 		{"mislabelled", "mips", "mips"},
 	} {
 		t.Run(c.name, func(t *testing.T) {
-			api := serveImages(t, map[string]inspected{wanted.String(): {ID: "present", Architecture: c.present}}, c.pulled)
-			s := store{engine: &docker{dockerAPI: api}, setup: setup{registry: netip.MustParseAddrPort("127.0.0.1:5000")}}
+			images := map[string]inspected{wanted.String(): {ID: "present", Architecture: c.present}}
+			s := store{engine: &docker{dockerAPI: serveImages(t, images, c.pulled)}}
+			s.setup.registry = netip.MustParseAddrPort("127.0.0.1:5000")
 			if found, err := s.find(t.Context(), wanted); err != nil || found.id != "" {
 				t.Errorf("find before the pull = %+v, %v; want no image", found, err)
 			}
