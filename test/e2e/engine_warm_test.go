@@ -42,6 +42,9 @@ type engineHost struct {
 	replace     func(image string) (string, error)
 	removeImage func(image string) error
 	listImages  func() (string, error)
+	// pullImage pulls an image as a user would. Only Docker and Podman accept flags.
+	pullImage func(image string, flags ...string) error
+	tagImage  func(image, name string) error
 }
 
 // An engineStarter starts a host's container engine and sets the host's engine-specific fields.
@@ -51,6 +54,14 @@ type engineStarter func(context.Context, *engineHost) error
 // for the upstreams section of p2pd.yaml.
 func newEngineFarm(t *testing.T, w *world, upstreams []string, engines ...engineStarter) *engineFarm {
 	t.Helper()
+	return newEngineFarmWith(t, w, "", upstreams, engines...)
+}
+
+// newEngineFarmWith is like newEngineFarm, but adds settings to p2pd.yaml.
+func newEngineFarmWith(
+	t *testing.T, w *world, settings string, upstreams []string, engines ...engineStarter,
+) *engineFarm {
+	t.Helper()
 	f := &engineFarm{managedFarm: &managedFarm{world: w, t: t}, p2pengine: systemtest.Program(t, "./cmd/p2pengine")}
 	w.put(t, w.hub, "library/pause", "1", f.newVersion(0))
 
@@ -58,7 +69,7 @@ func newEngineFarm(t *testing.T, w *world, upstreams []string, engines ...engine
 	password := filepath.Join(t.TempDir(), "password")
 	f.must(os.WriteFile(password, []byte(farmUser.Password), 0o600))
 	var config strings.Builder
-	config.WriteString("log: {level: debug}\nupstreams:\n")
+	config.WriteString(settings + "log: {level: debug}\nupstreams:\n")
 	for _, keys := range upstreams {
 		config.WriteString(fmt.Sprintf("  %s, tag_ttl: 1s, username: %s, password_file: %s}\n",
 			strings.TrimSuffix(keys, "}"), farmUser.User, password))
@@ -117,6 +128,9 @@ func podmanHost(ctx context.Context, h *engineHost) error {
 	socket, err := p.StartService(ctx)
 	h.flags = []string{"--engine-socket", socket}
 	h.useCLI(ctx, p.CLI, "--ulimit", "nofile=1024", "--ulimit", "nproc=1024") // higher limits need CAP_SYS_RESOURCE
+	h.pullImage = func(image string, flags ...string) error {
+		return errorOf(p.CLI(ctx, slices.Concat([]string{"pull", "--tls-verify=false"}, flags, []string{image})...))
+	}
 	return err
 }
 
@@ -143,6 +157,10 @@ func (h *engineHost) useCLI(
 
 	h.removeImage = func(image string) error { return errorOf(cli(ctx, "rmi", image)) }
 	h.listImages = func() (string, error) { return cli(ctx, "images", "--digests") }
+	h.tagImage = func(image, name string) error { return errorOf(cli(ctx, "tag", image, name)) }
+	h.pullImage = func(image string, flags ...string) error {
+		return errorOf(cli(ctx, slices.Concat([]string{"pull"}, flags, []string{image})...))
+	}
 }
 
 // containerdHost returns an engineStarter for containerd. It uses the binaries in the directory programs, or in PATH if
@@ -164,6 +182,10 @@ func containerdHost(programs string, hosts map[string]string) engineStarter {
 		}
 		h.removeImage = func(image string) error { return c.RemoveImage(ctx, image) }
 		h.listImages = func() (string, error) { return c.CLI(ctx, "--namespace", "k8s.io", "images", "list") }
+		h.pullImage = func(image string, _ ...string) error { return errorOf(c.PullByCRI(ctx, noAuth, image)) }
+		h.tagImage = func(image, name string) error {
+			return errorOf(c.CLI(ctx, "--namespace", "k8s.io", "images", "tag", image, name))
+		}
 
 		return errorOf(c.PullByCRI(ctx, noAuth, "docker.io/library/pause:1"))
 	}
