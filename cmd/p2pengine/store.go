@@ -25,7 +25,8 @@ type store struct {
 func (s store) find(ctx context.Context, wanted oci.Image) (image, error) {
 	for _, name := range s.engine.names(s.setup, wanted.Repository) {
 		found, err := s.engine.inspect(ctx, name+"@"+wanted.Digest.String())
-		if err != nil || found.id != "" && !found.mayBeForeign {
+		isUsable := found.id != "" && !found.mayBeForeign
+		if err != nil || isUsable {
 			return found, err
 		}
 	}

@@ -237,7 +237,8 @@ func (d *Dispatcher) awaitEngineTags(ctx context.Context, images []oci.Image) er
 		mustMove := slices.ContainsFunc(jobs, func(w warmupJob) bool { return w.Image.ByDigest() == image.ByDigest() })
 		state := r.Images[image.ByDigest()]
 		// The tag can have the right digest while the image is missing, if it refers to another platform.
-		if !mustMove || state.Present && r.Tags[image.ByTag()] == image.Digest {
+		hasMoved := state.Present && r.Tags[image.ByTag()] == image.Digest
+		if !mustMove || hasMoved {
 			continue
 		}
 

@@ -67,7 +67,8 @@ func (n Naming) Resolve(address, path string) (oci.Repository, Match) {
 
 	repo, err := names.Repository(path, ns)
 	isHosted := n.HostedPrefix != "" && repo.Upstream == n.HostedPrefix
-	if err != nil || match == Possible && !isHosted {
+	isRelated := match == Certain || isHosted
+	if err != nil || !isRelated {
 		return oci.Repository{}, Unrelated
 	}
 	return repo, match
