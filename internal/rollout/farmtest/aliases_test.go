@@ -60,14 +60,17 @@ func checkNaming(t *testing.T, defaultUpstream, prefix string) {
 		for _, upstream := range []string{"", "docker.io/", "index.docker.io/", "ghcr.io/", prefix + "/"} {
 			for _, path := range paths {
 				path = upstream + path
-				r := n.Request(t.Context(), http.MethodHead, path+"/manifests/1",
-					append([]string{"Host", address}, testfarm.AcceptAll...)...)
-				served := repositories[r.Header.Get("Docker-Content-Digest")]
-
 				got, match := orders.Naming.Resolve(address, path)
-				if got.String() != served || match != p2pengineapi.Certain {
-					t.Errorf("Resolve(%s, %s) = %s, %v; want certainly %q (status %d)",
-						address, path, got, match, served, r.Status)
+
+				// The second request is from containerd, with the node as its mirror for all registries.
+				for query, host := range map[string]string{"": address, "?ns=" + address: "127.0.0.1:5000"} {
+					r := n.Request(t.Context(), http.MethodHead, path+"/manifests/1"+query,
+						append([]string{"Host", host}, testfarm.AcceptAll...)...)
+					served := repositories[r.Header.Get("Docker-Content-Digest")]
+					if got.String() != served || match != p2pengineapi.Certain {
+						t.Errorf("Resolve(%s, %s) = %s, %v; want certainly %q (query %q, status %d)",
+							address, path, got, match, served, query, r.Status)
+					}
 				}
 			}
 		}
