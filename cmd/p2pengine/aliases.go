@@ -36,12 +36,13 @@ func (l *tagList) refresh(ctx context.Context, engine driver, orders p2pengineap
 		return
 	}
 
-	pins := fmt.Sprint(orders.Pins)
+	parts := []any{orders.Pins}
 	for _, order := range orders.Images {
 		if len(order.Tags) > 0 { // warming an image that is already pinned changes only this field
-			pins += fmt.Sprint(order.Image, order.Tags)
+			parts = append(parts, order.Image, order.Tags)
 		}
 	}
+	pins := fmt.Sprint(parts...)
 	if pins == l.pins && time.Since(l.listedAt) < listInterval {
 		return
 	}

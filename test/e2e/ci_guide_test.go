@@ -175,10 +175,11 @@ func (c *ciHost) configureRunner(buildkitConfig string) map[string]string {
 
 // pullWithRunnerFiles starts Docker-in-Docker with the runner's volumes and without mirror options, and pulls images.
 func (c *ciHost) pullWithRunnerFiles(volumes map[string]string) {
-	start := "docker run --detach --privileged --name dind -v " + systemtest.Tool("docker-29") + ":/docker29:ro"
+	mounts := []string{systemtest.Tool("docker-29") + ":/docker29:ro"}
 	for source, target := range volumes {
-		start += fmt.Sprintf(" -v %s:%s:ro", source, target)
+		mounts = append(mounts, source+":"+target+":ro")
 	}
+	start := "docker run --detach --privileged --name dind -v " + strings.Join(mounts, " -v ")
 
 	const docker29 = "--entrypoint env docker:dind PATH=/docker29:/usr/sbin:/usr/bin " +
 		"dockerd --iptables=false --ip6tables=false --storage-driver=native --feature containerd-snapshotter"

@@ -179,8 +179,8 @@ func TestKeepWarmPollSendsOneRequest(t *testing.T) {
 	})
 }
 
-// pullWhileAnonymousFails pulls the tag "latest" with credentials while the upstream rejects anonymous requests with the
-// given status. The farm then records the tag as private.
+// pullWhileAnonymousFails pulls the tag "latest" with credentials while the upstream rejects anonymous requests with
+// the given status. The farm then records the tag as private.
 func (m mirrorFarm) pullWhileAnonymousFails(status int, want string) {
 	m.T.Helper()
 	time.Sleep(testfarm.MirrorTagTTL)

@@ -11,6 +11,7 @@ import (
 	"github.com/pullonce/pullonce/internal/rollout/p2pengineapi"
 	"github.com/pullonce/pullonce/test/images"
 	"github.com/pullonce/pullonce/test/testfarm"
+	"github.com/pullonce/pullonce/test/testsize"
 )
 
 // A runningImage is a public, multi-platform image that a container uses on the agent of a farm with three servers.
@@ -102,6 +103,7 @@ func TestRemoveRevokesRunningImage(t *testing.T) {
 
 // The servers do not undo a removal by downloading the image for its container.
 func TestRemoveStopsFetchingRunningImage(t *testing.T) {
+	testsize.Heavy(t)
 	withRunningImage(t, func(r runningImage) {
 		r.Hub.Reset()
 		r.remove()
@@ -119,6 +121,7 @@ func TestRemoveStopsFetchingRunningImage(t *testing.T) {
 // All hosts remove the image at the same time. If a server waited for its catalog replica, a pull could copy the image
 // from that server to a host that has already removed it (P6).
 func TestRemoveRevokesImageDuringPulls(t *testing.T) {
+	testsize.Heavy(t)
 	testfarm.Test(t, func(t *testing.T) {
 		r := startRunningImage(t, false)
 		r.makePrivate()
@@ -139,6 +142,7 @@ func TestRemoveRevokesImageDuringPulls(t *testing.T) {
 
 // A server that has just returned takes part in a removal, although its catalog replica is outdated (P6).
 func TestRemoveRevokesImageOnReturningServer(t *testing.T) {
+	testsize.Heavy(t)
 	testfarm.Test(t, func(t *testing.T) {
 		r := startRunningImage(t, false)
 		returning := r.Others(r.Nodes[0], r.Nodes[0].Leader())[0]
