@@ -250,6 +250,53 @@ func TestWarmToleratesUnconfirmedImportedLayers(t *testing.T) {
 	})
 }
 
+// A site with a slow uplink can import one version, and download only the new layers of the next. The pinned version
+// must still outlive the import.
+func TestWarmDoesNotDownloadImportedLayers(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		f := cleanupFarm(t)
+		imported := testfarm.PutImage(t, f, 13557, "team/other", "1", mib)
+		testfarm.ImportInto(t, f, testfarm.LayoutOf(t, imported, testfarm.Web+":1").Tar(t), imageapi.Import{})
+		next := testfarm.PutImage(t, f, 13557, testfarm.Web, "stable", mib, 4096)
+
+		testfarm.WarmAll(t, f, testfarm.WebStable, testfarm.Hour)
+		pinAt(t, f, testfarm.WebStable, next.Digest)
+		testfarm.RunImageCommand(t, f, imageapi.Remove, testfarm.Web+":1", imageapi.Request{})
+		prune(t, f)
+
+		if got := f.Hub.Stats().Blobs[imported.Layers[0].Digest.String()].Bytes; got != 0 {
+			t.Errorf("the upstream sent %d bytes of the imported layer; want none", got)
+		}
+		wantPullInOutage(t, f)
+	})
+}
+
+// An upstream must prove that it has an imported layer if it reports another size, or if the import belongs to another
+// repository (P6).
+func TestWarmVerifiesDoubtfulImportedLayers(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.RolloutFarm(t, 1)
+		for name, sizes := range map[string][]int64{testfarm.Web: {mib}, "team/other": {mib, 2 * mib}} {
+			imported := testfarm.PutImage(t, f, 13558, "team/source", "1", sizes...)
+			testfarm.ImportInto(t, f, testfarm.LayoutOf(t, imported, name+":1").Tar(t), imageapi.Import{})
+		}
+		next := testfarm.PutImage(t, f, 13558, testfarm.Web, "stable", mib, 2*mib, 4096)
+		f.Hub.MustFault(hub.Fault{
+			Method: http.MethodHead,
+			Ref:    next.Layers[0].Digest.String(),
+			Do:     hub.WrongHeader,
+			At:     1,
+		})
+
+		testfarm.WarmAll(t, f, testfarm.WebStable, testfarm.Hour)
+		for i, layer := range next.Layers[:2] {
+			if f.Hub.Stats().Blobs[layer.Digest.String()].Gets == 0 {
+				t.Errorf("layer %d was not downloaded; want it to be verified", i)
+			}
+		}
+	})
+}
+
 func TestWarmOfImportDoesNotContactUpstream(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.RolloutFarm(t, 1)
