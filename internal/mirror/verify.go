@@ -35,12 +35,26 @@ func (n *resolver) needsVerification(ctx context.Context, k cacheKey, e entry) b
 	if known, ok := n.cache.get(k); ok && !known.Gone && exposesNothing(known) {
 		return false
 	}
-	if !n.isHostedContent(ctx, k.ref.Digest) && !n.isWeakClaim(ctx, k, e) {
+	mayExposeHosted := n.isHostedContent(ctx, k.ref.Digest) && !n.matchesImport(ctx, k, e)
+	if !mayExposeHosted && !n.isWeakClaim(ctx, k, e) {
 		return false
 	}
 
 	known, ok := n.latest(ctx, k, withCredentials)
 	return !ok || !exposesNothing(known)
+}
+
+// matchesImport reports whether the response e has the size of a large blob that was imported into k's repository. Any
+// client can already read that blob there, and downloading it would defeat the purpose of the import.
+func (n *resolver) matchesImport(ctx context.Context, k cacheKey, e entry) bool {
+	if k.kind != tracker.StatBlob || e.Size < minDistinctiveSize || !n.policy.HasImports(ctx, k.repo, false) {
+		return false
+	}
+
+	waiting, cancel := context.WithTimeout(ctx, catalogWait)
+	defer cancel()
+	size, err := n.hosted.ResolveBlob(waiting, oci.ImportRepository(n.cfg.HostedPrefix, k.repo), k.ref.Digest)
+	return err == nil && size == e.Size
 }
 
 // isWeakClaim reports whether the response e is insufficient evidence that the upstream has the blob k. This is the
