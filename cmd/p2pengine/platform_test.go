@@ -20,7 +20,8 @@ type inspected struct {
 }
 
 // serveImages returns a client for a fake engine that has the given images, by name. A pull adds the image "pulled"
-// with the given architecture. As in Docker's classic image store, it fails if the name exists.
+// with the given architecture. As in Docker's classic image store, it fails if the name exists. As in Docker 20.10,
+// names with an IPv6 address are invalid.
 func serveImages(t *testing.T, images map[string]inspected, architecture string) *dockerAPI {
 	var mu sync.Mutex
 	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
@@ -38,7 +39,9 @@ func serveImages(t *testing.T, images map[string]inspected, architecture string)
 		}
 
 		_, name, _ := strings.Cut(strings.TrimSuffix(r.URL.Path, "/json"), "/images/")
-		if images[name].ID == "" {
+		if strings.HasPrefix(name, "[") {
+			w.WriteHeader(http.StatusBadRequest)
+		} else if images[name].ID == "" {
 			w.WriteHeader(http.StatusNotFound)
 		} else if err := json.NewEncoder(w).Encode(images[name]); err != nil {
 			t.Error(err)
@@ -73,6 +76,15 @@ func TestDockerPullsAgainForOtherArchitecture(t *testing.T) {
 				t.Errorf("find after the pull = %+v, %v; want the pulled image", found, err)
 			}
 		})
+	}
+}
+
+// An error would end each round before the pull starts.
+func TestDockerFindsNothingUnderInvalidGrantName(t *testing.T) {
+	s := store{engine: &docker{dockerAPI: serveImages(t, nil, "")}}
+	s.setup.registry = netip.MustParseAddrPort("[::1]:5000")
+	if found, err := s.find(t.Context(), webImage("1")); err != nil || found.id != "" {
+		t.Errorf("find = %+v, %v; want no image and no error", found, err)
 	}
 }
 
