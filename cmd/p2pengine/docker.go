@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"encoding/json"
+	"errors"
 	"net/http"
 	"net/url"
 	"path/filepath"
@@ -124,7 +125,11 @@ func (d *docker) pull(ctx context.Context, s setup, wanted oci.Image, grant stri
 }
 
 func (d *docker) findPulled(ctx context.Context, s setup, wanted oci.Image) (image, error) {
-	return d.inspect(ctx, s.grantName(wanted))
+	found, err := d.inspect(ctx, s.grantName(wanted))
+	if apiErr, ok := errors.AsType[*apiError](err); ok && apiErr.Status == http.StatusBadRequest {
+		return image{}, nil // Docker 20.10 rejects names with an IPv6 address
+	}
+	return found, err
 }
 
 func (d *docker) tag(ctx context.Context, i image, name, tag string) error {
