@@ -42,7 +42,7 @@ func (o *Operator) parseName(text string) (image oci.Image, short string, err er
 			err = errors.New("a digest must have at least six hex digits")
 		}
 		if errors.Is(err, oci.ErrNameUnknown) {
-			err = fmt.Errorf("%w; %s", err, o.adviseOnAddress(text))
+			err = o.explainUnknownRegistry(text, err)
 		}
 		return image, "", fmt.Errorf("%w image %.200q: %w", imageapi.ErrInvalid, text, err)
 	}
@@ -53,9 +53,9 @@ func (o *Operator) parseName(text string) (image oci.Image, short string, err er
 	return image, short, nil
 }
 
-// adviseOnAddress returns advice for an image name that begins with an unknown registry. That may be an address under
-// which engines reach the farm, such as farm.internal:5000.
-func (o *Operator) adviseOnAddress(text string) string {
+// explainUnknownRegistry returns the error for an image name that begins with an unknown registry. That may be an
+// address under which engines reach the farm, such as farm.internal:5000.
+func (o *Operator) explainUnknownRegistry(text string, err error) error {
 	address, path, _ := strings.Cut(text, "/")
 	version := ""
 	if i := strings.IndexAny(path, ":@"); i >= 0 {
@@ -64,9 +64,9 @@ func (o *Operator) adviseOnAddress(text string) string {
 
 	repo, match := p2pengineapi.NewNaming(o.cfg.Names, o.cfg.Listen).Resolve(address, path)
 	if match == p2pengineapi.Unrelated {
-		return "if you trust it, run p2pctl setup --registry HOST on all hosts (see own-images.md)"
+		return fmt.Errorf("%w; if you trust it, run p2pctl setup --registry HOST on all hosts (see own-images.md)", err)
 	}
-	return "for the image in this farm, use the name " + repo.String() + version
+	return fmt.Errorf("for the image in this farm, use the name %s%s", repo, version)
 }
 
 // parseOne returns the request's single image. Operators may specify a full digest without a repository. Deployers may

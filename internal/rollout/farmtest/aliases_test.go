@@ -168,7 +168,9 @@ func TestCommandsSuggestNameWithoutAddress(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.RolloutFarm(t, 1)
 		f.SettleCatalog(f.Nodes...)
+		full := "/team/app@sha256:" + strings.Repeat("9c", 32) // error messages have a maximum length
 		for name, want := range map[string]string{
+			"farm.internal:5000" + full:                  "use the name farm.internal" + full,
 			"farm.internal:5000/team/app:1":              "use the name farm.internal/team/app:1",
 			"farm.internal:5000/app:1@9c1e55":            "use the name farm.internal/app:1@9c1e55",
 			"farm.internal:5000/docker.io/nginx":         "use the name docker.io/library/nginx",
