@@ -196,7 +196,8 @@ func (m *model) mayHavePolled() {
 	}
 
 	// Exception: unnoticed withdrawal. A rule that moves to a formerly public version overrides an earlier denial.
-	mayMove := !m.isCertainlyKept(target) && target.exposed
+	hasJob := m.isOnlyKept(target) && !m.mayLackJob
+	mayMove := !hasJob && target.exposed
 	if m.isOpen() || mayMove {
 		m.lastSeen = m.lastSeen.with(only(m.tagged))
 	}
@@ -402,10 +403,10 @@ func (m *model) serverReplaced() {
 }
 
 // isProtected reports whether the hosts certainly protect v from eviction.
-func (m *model) isProtected(v *version) bool { return v.warm || v == m.pinned || m.isCertainlyKept(v) }
+func (m *model) isProtected(v *version) bool { return v.warm || v == m.pinned || m.isOnlyKept(v) }
 
-// isCertainlyKept reports whether the keep rule has a job for v.
-func (m *model) isCertainlyKept(v *version) bool {
+// isOnlyKept reports whether v is the only version to which the keep rule may point.
+func (m *model) isOnlyKept(v *version) bool {
 	isRival := func(other *version) bool { return other != v && other.mayBeKept }
-	return v.mayBeKept && !m.mayLackJob && !slices.ContainsFunc(m.versions, isRival)
+	return v.mayBeKept && !slices.ContainsFunc(m.versions, isRival)
 }
