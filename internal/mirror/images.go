@@ -193,8 +193,9 @@ func (c Images) Size(ctx context.Context, repo oci.Repository, d oci.Digest) (in
 // Fetch blocks until this node has one of an image's blobs and its repository link, so that it can serve the blob in an
 // outage.
 //
-// A blob that an import also contains is read from the import. If no node has that copy, for example because a backup
-// omitted a blocked import, an upstream image gets the blob from the upstream instead.
+// If an import also contains the blob, Fetch reads the imported copy. If that copy is unavailable and image is an
+// upstream image, Fetch falls back to the upstream. This can happen after a restore, because backups omit blocked
+// imports.
 func (c Images) Fetch(ctx context.Context, image oci.Image, blob oci.Descriptor) error {
 	repo := image.Repository
 	k := blobKey(repo, blob.Digest)

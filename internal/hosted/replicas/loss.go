@@ -15,13 +15,13 @@ import (
 var errNotLost = errors.New("the server has the blob")
 
 // ConfirmLoss reports whether every known server confirms that it has no replica of d. Unlike IsLost, it returns false
-// while a server that may have a replica is unavailable, and whenever it is in doubt. An agent asks a server.
+// while a server that may have a replica is unavailable, and after any error. An agent queries a server.
 func (r *Replicator) ConfirmLoss(ctx context.Context, d oci.Digest) bool {
 	if self, _ := r.roster.member(r.cfg.Node); self.Server {
 		return r.confirmLoss(ctx, d)
 	}
 
-	// Any server will do, because the result is true only if all of them respond.
+	// The choice of server does not matter, because the result is true only if all servers respond.
 	members := r.members()
 	i := slices.IndexFunc(members, func(m member.Member) bool { return m.Server && m.Alive() })
 	if i < 0 {
@@ -69,8 +69,8 @@ func (r *Replicator) confirmLoss(ctx context.Context, d oci.Digest) bool {
 // knownServers returns the servers in the catalog, in gossip and in the host list, except those that have left the
 // farm. It returns false unless all of them took part in the last inventory check and responded.
 //
-// No single source is enough. The catalog drops a dead server before gossip notices the failure, and gossip forgets the
-// server after a while or when the farm restarts.
+// It uses all three sources because each can omit a server. The catalog drops a failed server before gossip detects the
+// failure, and gossip discards the server after a timeout or when the farm restarts.
 func (r *Replicator) knownServers(ctx context.Context) (servers []*server, ok bool) {
 	missing, err := r.missingHosts(ctx) // before gossip, so that a server that is just returning appears in one of them
 	if err != nil {
