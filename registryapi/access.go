@@ -95,15 +95,23 @@ func overLoopback(r *http.Request) bool {
 	return ok && local.IP.IsLoopback()
 }
 
-// authorizationOf parses the Authorization header, and returns "" when there is none. It rejects a repeated header,
-// because implementations disagree on which value to use.
+// emptyBasicAuth has an empty user name and password. Podman and Skopeo send it in response to a Basic challenge if the
+// user has not logged in.
+const emptyBasicAuth auth.Credential = "Basic Og=="
+
+// authorizationOf parses the Authorization header, and returns "" if the client has no credentials. It rejects a
+// repeated header, because implementations disagree on which value to use.
 func authorizationOf(header http.Header) (auth.Credential, error) {
 	lines := header["Authorization"]
 	switch len(lines) {
 	case 0:
 		return "", nil
 	case 1:
-		return auth.ParseCredential(lines[0])
+		credential, err := auth.ParseCredential(lines[0])
+		if credential == emptyBasicAuth {
+			return "", nil
+		}
+		return credential, err
 	}
 	return "", auth.ErrMalformed
 }

@@ -600,7 +600,9 @@ func FuzzAuthorization(f *testing.F) {
 	registry := &authRecorder{Memory: registrytest.NewMemory()}
 	registry.AddImage("docker.io", "library/app", "1")
 	handler := registrytest.NewHandler(f, registrytest.Config(), registry, nil)
-	for _, text := range []string{"Basic dXNlcjpwYXNz", "bearer abc==", "Basic", "Digest x", "", "Bearer \x00"} {
+	for _, text := range []string{
+		"Basic dXNlcjpwYXNz", "bearer abc==", "Basic", "Digest x", "", "Bearer \x00", "basic Og==",
+	} {
 		f.Add(text, "", false)
 		f.Add(text, text, true)
 	}
@@ -626,6 +628,10 @@ func FuzzAuthorization(f *testing.F) {
 		}
 
 		got := registry.requests[len(registry.requests)-1].Caller.Authorization
+		if sent, _ := auth.ParseCredential(first); sent == "Basic Og==" && got == "" && !both {
+			return // an empty user name and password count as no credentials
+		}
+
 		again, err := auth.ParseCredential(string(got))
 		if both || err != nil || again != got || len(first) < len(got) {
 			t.Errorf("Authorization %q was accepted as %q and reparsed as %q, %v; want one header that round-trips",

@@ -6,6 +6,7 @@ import (
 	"net"
 	"net/http"
 	"net/netip"
+	"slices"
 	"strings"
 
 	"github.com/pullonce/pullonce/internal/oci"
@@ -93,7 +94,7 @@ func (h *hostFilter) allow(host string) bool {
 	return addr.IsLoopback() || h.anyAddr || h.addrs[addr]
 }
 
-// namesFor returns the rules for resolving repository names in r. If r was sent to the farm's host name, unqualified
+// namesFor returns the rules for resolving repository names in r. If the client uses the farm's name, unqualified
 // names refer to hosted repositories.
 func (h *Handler) namesFor(r *http.Request) oci.Names {
 	names := h.cfg.Names
@@ -137,12 +138,23 @@ func (h *Handler) isFromThisHost(r *http.Request) bool {
 	return addr.IsLoopback() || hostnet.HasAddress(h.cfg.Network, addr)
 }
 
-// usesFarmName reports whether r was sent to the farm's host name (Names.HostedPrefix).
+// usesFarmName reports whether the client addresses the registry by the farm's host name (Names.HostedPrefix), with any
+// port. The name is in the Host header, unless containerd connects to an address from hosts.toml and passes the name in
+// the ns query parameter. A configured upstream on another port of that host is a different registry.
 func (h *Handler) usesFarmName(r *http.Request) bool {
-	if h.cfg.Hosting == nil || h.hosts.knownHeaders[r.Host] {
+	if h.cfg.Hosting == nil {
 		return false
 	}
-	return strings.EqualFold(strings.TrimSuffix(withoutPort(r.Host), "."), h.cfg.Names.HostedPrefix)
+	if !h.hosts.knownHeaders[r.Host] && h.isFarmName(r.Host) {
+		return true
+	}
+
+	ns := nsOf(r)
+	return h.isFarmName(ns) && !slices.Contains(h.cfg.Names.Upstreams, ns)
+}
+
+func (h *Handler) isFarmName(address string) bool {
+	return strings.EqualFold(strings.TrimSuffix(withoutPort(address), "."), h.cfg.Names.HostedPrefix)
 }
 
 func portOf(text string) string {

@@ -58,9 +58,8 @@ type Names struct {
 // query parameter.
 //
 // If ns is set, it specifies the upstream. Otherwise, the upstream is the first element of path if that element is an
-// upstream name, and n.Default if it is not. This registry's own address is ignored in both places, except that the
-// hosted prefix with a port in ns makes hosted repositories the default. Docker Hub aliases are normalized to
-// docker.io, and single-element Docker Hub names get the prefix "library/".
+// upstream name, and n.Default if it is not. This registry's own address is ignored in both places. Docker Hub aliases
+// are normalized to docker.io, and single-element Docker Hub names get the prefix "library/".
 //
 // It returns ErrNameInvalid if the path is invalid, and ErrNameUnknown if the upstream is not configured.
 func (n Names) Repository(path, ns string) (Repository, error) {
@@ -87,9 +86,6 @@ func (n Names) repository(path, ns string) (Repository, error) {
 	}
 	if ns != "" && !n.isSelf(ns) {
 		return n.inNamespace(path, CanonicalUpstream(ns))
-	}
-	if host, _, _ := strings.Cut(ns, ":"); ns != "" && strings.EqualFold(host, n.HostedPrefix) {
-		n.Default = n.HostedPrefix // as for a request that is sent to this address
 	}
 
 	first, rest, hasSlash := strings.Cut(path, "/")

@@ -140,9 +140,9 @@ type Query struct{ NS, N, Last, ArtifactType string }
 // maxParameter limits the length of a query parameter, because it may become part of a cache key.
 const maxParameter = 512
 
-// ParseQuery parses the query parameters that the API defines, and ignores all others. It rejects a repeated parameter,
-// because implementations disagree on which value to use. It does not decode "+" as a space, because clients send media
-// types such as application/spdx+json unescaped.
+// ParseQuery parses the query parameters that the API defines, and ignores all others. A parameter may be repeated only
+// with the same value, because implementations disagree on which value to use. (containerd 2 repeats ns during a push.)
+// ParseQuery does not decode "+" as a space, because clients send media types such as application/spdx+json unescaped.
 func ParseQuery(raw string) (Query, error) {
 	var q Query
 	for part := range strings.SplitSeq(raw, "&") {
@@ -153,7 +153,8 @@ func ParseQuery(raw string) (Query, error) {
 		}
 
 		text, err := url.PathUnescape(value)
-		if err != nil || *field != "" || !IsShortASCII(text) {
+		conflicts := *field != "" && *field != text
+		if err != nil || conflicts || !IsShortASCII(text) {
 			return Query{}, BadRequest(parameterCode(key), "invalid query parameter", key)
 		}
 		*field = text

@@ -75,7 +75,7 @@ func (h *Handler) Read(w http.ResponseWriter, r *http.Request, q wire.Request) (
 
 func (h *Handler) isHosted(q wire.Request) bool { return q.Repo.Upstream == h.registry.Prefix() }
 
-// usesFarmName reports whether r was sent to the farm's own host name.
+// usesFarmName reports whether the client addresses the registry by the farm's name.
 func usesFarmName(r *http.Request) bool { return auth.CallerOf(r.Context()).UsesFarmName }
 
 // withFirstByteTimeout returns a context for calls that must complete before the response starts.

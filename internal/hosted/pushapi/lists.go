@@ -8,6 +8,7 @@ import (
 	"net/http"
 	"net/url"
 	"strconv"
+	"strings"
 
 	"github.com/pullonce/pullonce/internal/auth"
 	"github.com/pullonce/pullonce/internal/hosted"
@@ -55,10 +56,8 @@ func (h *Handler) repositoryList(w http.ResponseWriter, r *http.Request, q wire.
 // listVisible returns up to n repository paths that sort after last, skipping any that the client may not list. more
 // reports whether there is another page. The result reveals nothing about the skipped repositories.
 func (h *Handler) listVisible(ctx context.Context, n int, last string) (page []string, more bool, err error) {
-	if c := auth.CallerOf(ctx); c.Authorization != "" {
-		if err := h.Login(ctx, c); err != nil {
-			return nil, false, err
-		}
+	if err := h.loginToList(ctx); err != nil {
+		return nil, false, err
 	}
 
 	if h.everywhere(ctx, auth.List) {
@@ -90,6 +89,21 @@ func (h *Handler) listVisible(ctx context.Context, n int, last string) (page []s
 		}
 		last = paths[len(paths)-1]
 	}
+}
+
+// loginToList verifies the credentials of a client that lists repositories. A client that uses the farm's name must log
+// in, because oras and regctl send credentials only after a challenge, and would otherwise receive a partial list.
+func (h *Handler) loginToList(ctx context.Context) error {
+	c := auth.CallerOf(ctx)
+	if c.Authorization == "" && !c.UsesFarmName {
+		return nil
+	}
+
+	err := h.Login(ctx, c)
+	if e, ok := errors.AsType[*auth.UnauthorizedError](err); ok && strings.HasPrefix(e.Challenge, "Bearer ") {
+		e.Challenge += `,scope="registry:catalog:*"` // regctl requests a token only for the scope in the challenge
+	}
+	return err
 }
 
 // trimPrefix is like strings.TrimPrefix, but does not trim if the result would be empty.

@@ -2,6 +2,7 @@ package pushapi
 
 import (
 	"net/url"
+	"slices"
 
 	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/registryapi/wire"
@@ -19,7 +20,7 @@ type pushQuery struct {
 	tags      []string
 }
 
-// parsePushQuery parses a raw query string. Only the "tag" parameter may be repeated.
+// parsePushQuery parses a raw query string. Only the "tag" parameter may have several different values.
 func parsePushQuery(raw string) (pushQuery, error) {
 	values, err := url.ParseQuery(raw)
 	if err != nil {
@@ -27,7 +28,7 @@ func parsePushQuery(raw string) (pushQuery, error) {
 	}
 
 	for _, key := range []string{"digest", "mount", "from", "digest-algorithm"} {
-		if len(values[key]) > 1 {
+		if len(slices.Compact(values[key])) > 1 {
 			return pushQuery{}, wire.BadRequest(wire.CodeUploadInvalid, "duplicate query parameter", key)
 		}
 	}
