@@ -7,6 +7,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/pullonce/pullonce/test/docpage"
 	"github.com/pullonce/pullonce/test/hub"
 	"github.com/pullonce/pullonce/test/images"
 	"github.com/pullonce/pullonce/test/netfarm"
@@ -207,13 +208,15 @@ func TestProxyLifecycle(t *testing.T) {
 	f := newProxyFarm(t, docker29, docker26)
 	f.join(mockHubConfig)
 	f.hosts[0].mustPrint("docker info", "Server Version: 29", "io.containerd.snapshotter.v1")
+	guide := docpage.Read(t, "../../docs/hosted.md")
 
 	runSteps(t, f.hosts, []step{
 		{"setup requires confirmation and restarts Docker once", f.testSetupConfirmation},
 		{"anonymous push and pull with farm.internal", func(t *testing.T) {
 			f.pushAndPullHosted(t)
 			// Add the user well before it is needed, because an idle agent can take a minute to see the change.
-			f.hosts[0].run("echo a-long-password | p2pctl user add alice")
+			f.hosts[0].run("echo a-long-password | " + guide.Take("p2pctl user add"))
+			f.hosts[0].run("p2pctl user permissions - <<'END'\n" + guide.Take("rules:") + "END")
 		}},
 		{"private images are downloaded once and require authorization", func(t *testing.T) {
 			f.mustDownloadOnce(t, "docker.io")
@@ -250,13 +253,7 @@ func TestProxyLifecycle(t *testing.T) {
 			f.hosts[0].run(get + " && ! " + nobody + get + " && ! " + nobody + "cat /etc/p2pd-proxy/key.pem")
 			f.hosts[0].run("systemd-analyze security --threshold=20 p2pd-proxy.service")
 		}},
-		{"authenticated push and pull with farm.internal", func(t *testing.T) {
-			for _, h := range f.hosts {
-				h.until("", "! docker login -u alice -p wrong farm.internal")
-				h.until("", "docker login -u alice -p a-long-password farm.internal")
-			}
-			f.pushAndPullHosted(t)
-		}},
+		{"authenticated push and pull with farm.internal", func(t *testing.T) { f.testHostedLogin(t, guide) }},
 		{"package removal requires disabling proxy", f.testUndoRestoresDocker},
 		{"setup skips registry that node cannot reach without HTTPS_PROXY", f.testSetupNeedsHTTPSProxy},
 	})
@@ -314,6 +311,36 @@ func (f *proxyFarm) pushAndPullHosted(t *testing.T) {
 		pusher.run("docker pull " + u.name + " && docker tag " + u.name + " " + name)
 		pusher.run("docker push " + name + " && docker rmi " + u.name + " " + name)
 		f.each("docker pull " + name)
+	}
+}
+
+// testHostedLogin runs the Docker commands in docs/hosted.md without the port, which the proxy does not need. The first
+// host uses the containerd image store, and the second uses the classic store.
+func (f *proxyFarm) testHostedLogin(t *testing.T, guide *docpage.Page) {
+	adapt := strings.NewReplacer(":5000", "", "--username alice", "--username alice --password a-long-password").Replace
+	push := adapt(guide.Take("docker login"))
+	pull := strings.TrimSpace(adapt(guide.Take("docker pull")))
+	for _, h := range f.hosts {
+		h.until("", "! docker login -u alice -p wrong farm.internal")
+		h.until("", "docker login -u alice -p a-long-password farm.internal")
+	}
+
+	for i, pusher := range f.hosts {
+		u := f.addPublic(t, "docker.io")
+		pusher.run("docker pull " + u.name + " && docker tag " + u.name + " app:1")
+		pusher.run("set -e\n" + push + strings.ReplaceAll(push, "team/", "public/"))
+
+		other := f.hosts[1-i]
+		anonymous := strings.Replace(pull, "docker", "docker --config /root/empty", 1)
+		if _, err := other.machine.Run(other.ctx, anonymous); !systemtest.IsAccessDenied(err) {
+			t.Errorf("%s = %v; want an authorization error", anonymous, err)
+		}
+		other.run(pull)
+
+		if isClassic := other == f.hosts[1]; isClassic {
+			anonymous = strings.Replace(anonymous, "farm.internal", "localhost:5000/farm.internal", 1)
+		}
+		other.run(strings.Replace(anonymous, "team/", "public/", 1))
 	}
 }
 

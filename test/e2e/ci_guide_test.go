@@ -114,22 +114,32 @@ PATH=$REAL DOCKER_HOST=unix://%s exec docker "$@"`, docker26, h.Cgroup(), c.dock
 	return c
 }
 
-func (c *ciHost) write(name, text string) {
-	c.t.Helper()
-	must(c.t, os.WriteFile(filepath.Join(c.h.Dir(), name), []byte(text), 0o644))
+func (s *shell) write(name, text string) {
+	s.t.Helper()
+	must(s.t, os.WriteFile(filepath.Join(s.h.Dir(), name), []byte(text), 0o644))
 }
 
 // publish runs script and adds an image containing the resulting files to the mock Docker Hub.
-func (c *ciHost) publish(repo, tag, script string, entrypoint ...string) {
-	c.t.Helper()
+func (s *shell) publish(repo, tag, script string, entrypoint ...string) {
+	s.t.Helper()
 	write := func(w io.Writer) error {
-		cmd := exec.CommandContext(c.w.ctx, "sh", "-ec", script+"; tar -c .")
-		cmd.Dir = c.t.TempDir()
+		cmd := exec.CommandContext(s.w.ctx, "sh", "-ec", script+"; tar -c .")
+		cmd.Dir = s.t.TempDir()
 		cmd.Stdout = w
 		return cmd.Run()
 	}
 	spec := images.Spec{Compression: images.GzipStored, Layers: []images.Layer{{Write: write}}, Entrypoint: entrypoint}
-	c.w.image(c.t, c.w.hub, repo, tag, spec)
+	s.w.image(s.t, s.w.hub, repo, tag, spec)
+}
+
+// publishBuildKit adds the image that buildx runs to the mock Docker Hub. Its runc is fake: BuildKit requires the file,
+// but runs it only for RUN instructions.
+func (s *shell) publishBuildKit() {
+	s.t.Helper()
+	programs := systemtest.Tool("buildkit")
+	needs.Program(s.t, filepath.Join(programs, "buildkitd"))
+	s.publish("moby/buildkit", "buildx-stable-1", "mkdir tmp bin; cp "+programs+"/* bin; ln -s buildctl bin/runc",
+		"buildkitd")
 }
 
 // pullInsideDocker pulls an image using Docker-in-Docker. Containers have no route to Docker Hub, so the pull can only
@@ -243,13 +253,8 @@ func (c *ciHost) deploy() {
 
 // buildTwice builds an image, prunes the builder's local cache, and rebuilds the image from the cache in the farm.
 func (c *ciHost) buildTwice(config, create, build string) {
-	programs, buildx := systemtest.Tool("buildkit"), systemtest.Tool("buildx/docker-buildx")
-	needs.Program(c.t, filepath.Join(programs, "buildkitd"))
-	needs.Program(c.t, buildx)
-
-	// Use a fake runc. BuildKit requires the file but never runs it, because the Dockerfile has no RUN instruction.
-	c.publish("moby/buildkit", "buildx-stable-1", "mkdir tmp bin; cp "+programs+"/* bin; ln -s buildctl bin/runc",
-		"buildkitd")
+	buildx := needs.Program(c.t, systemtest.Tool("buildx/docker-buildx"))
+	c.publishBuildKit()
 	c.write("buildkitd.toml", config)
 	c.run("PATH=$REAL; mkdir -p app .docker/cli-plugins; cp farm-ca.crt app; ln -s " + buildx + " .docker/cli-plugins")
 	c.write("app/Dockerfile", "FROM alpine:3\nCOPY Dockerfile /\n")

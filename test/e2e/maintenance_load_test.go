@@ -35,7 +35,11 @@ func roundPause() time.Duration {
 
 // An engine is a registry client that can import images in addition to pushing and pulling them.
 type engine struct {
-	publisher
+	// prefix is the engine's name prefix for hosted images: farm.internal, optionally preceded by the node's address.
+	prefix string
+	push   func(ctx context.Context, image string) error
+	// pull pulls the image and returns an error unless it has the given config digest.
+	pull func(ctx context.Context, image, configHex string) error
 	// importImage loads a single-layer image into the engine.
 	importImage func(ctx context.Context, name string, image *images.Image) error
 }
@@ -68,6 +72,12 @@ func dockerEngine(ctx context.Context, h *netfarm.Host) (e engine, err error) {
 	}
 	return e, err
 }
+
+// farmToml is the hosts.toml file for farm.internal.
+const farmToml = `[host."http://127.0.0.1:5000/v2/farm.internal"]
+  capabilities = ["pull", "resolve", "push"]
+  override_path = true
+`
 
 // containerdEngine starts containerd on a host.
 func containerdEngine(ctx context.Context, h *netfarm.Host) (e engine, err error) {

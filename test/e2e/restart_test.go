@@ -44,8 +44,8 @@ func TestPullsSucceedDuringNodeRestart(t *testing.T) {
 	w.image(t, w.hub, "library/app", "1",
 		images.Spec{Docker: true, Compression: images.Gzip, Layers: images.RandomLayers(62, 2048)})
 	awaitCatalog(t, server, agent)
-	if err := w.dockerPublisher(1, nodePrefix, docker).push(w.ctx, name); err != nil {
-		t.Fatal(err)
+	for _, command := range [][]string{{"pull", "app:1"}, {"tag", "app:1", name}, {"push", name}} {
+		must(t, errorOf(docker.CLI(w.ctx, command...)))
 	}
 
 	restarting, done := context.WithCancel(w.ctx)

@@ -115,6 +115,7 @@ func (l lifecycle) allSteps() []step {
 		{"validate manifests with all values", l.validateAllValues},
 		{"push with TLS and credentials", l.pushThroughService},
 		{"replace all nodes", l.replaceNodes},
+		{"pull with a Secret", l.pullRestrictedImage},
 		{"inject faults", l.injectFaults},
 		{"rotate tokens", l.rotateTokens},
 		{"back up", l.backUp},
@@ -287,6 +288,35 @@ func (l lifecycle) pushThroughService(t *testing.T) {
 	eventually(t, "the authenticated push succeeds", func(ctx context.Context) error {
 		return push(ctx, repo, l.pushed, "1")
 	})
+
+	// Restrict the image now, because agents cache the previous permissions for two minutes.
+	writeFiles(t, l.control.Dir(),
+		map[string]string{"permissions.yaml": "rules: [{match: farm.internal/team/built, who: builder, allow: read}]"})
+	l.runFromGuide(t, "user permissions -")
+}
+
+// pullRestrictedImage checks that a pod can pull the image from pushThroughService only with the right Secret.
+func (l lifecycle) pullRestrictedImage(t *testing.T) {
+	const manifest = `{apiVersion: v1, kind: Pod, metadata: {name: %[1]s, labels: {restricted: %[1]s}}, spec: {
+  hostNetwork: true, terminationGracePeriodSeconds: 0, automountServiceAccountToken: false, imagePullSecrets: [%[2]s],
+  containers: [{name: app, image: "farm.internal/team/built:1", imagePullPolicy: Always}]}}
+`
+	createSecret := strings.Replace(guideCommand(t, "secret docker-registry farm"), "alice", "builder", 1)
+	l.run(t, "sh", "-c", "PASSWORD=a-long-password; "+createSecret)
+	l.apply(t, fmt.Sprintf(manifest, "with-secret", "{name: farm}"))
+	l.awaitPods(t, "restricted=with-secret", 1)
+
+	l.apply(t, fmt.Sprintf(manifest, "without-secret", ""))
+	eventually(t, "the pull without a Secret is denied", func(ctx context.Context) error {
+		out, err := l.try(ctx, "kubectl", "get", "events", "--field-selector", "involvedObject.name=without-secret")
+		if err == nil && !systemtest.IsAccessDenied(errors.New(out)) {
+			err = fmt.Errorf("events of the pod:\n%s\nwant an authorization error", out)
+		}
+		return err
+	})
+
+	l.run(t, "kubectl", "delete", "pods", "with-secret", "without-secret")
+	l.run(t, "kubectl", "delete", "secret", "farm")
 }
 
 func (l lifecycle) replaceNodes(t *testing.T) {

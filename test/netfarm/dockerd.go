@@ -80,7 +80,7 @@ func (h *Host) startDockerd(
 
 // CLI runs docker against this daemon and returns its stdout.
 func (d *Docker) CLI(ctx context.Context, args ...string) (string, error) {
-	base := []string{d.host.dockerCLI(), "--host", "unix://" + d.socket}
+	base := []string{d.host.DockerCLI(), "--host", "unix://" + d.socket}
 	if d.config != "" {
 		base = append(base, "--config", d.config)
 	}
@@ -103,9 +103,9 @@ func (d *Docker) ImageID(ctx context.Context, image string) (string, error) {
 	return d.CLI(ctx, "image", "inspect", "--format", "{{.Id}}", image)
 }
 
-// dockerCLI returns the docker binary to run. It prefers the client that was installed with the daemon, because newer
+// DockerCLI returns the docker binary to run. It prefers the client that was installed with the daemon, because newer
 // clients reject old daemons.
-func (h *Host) dockerCLI() string {
+func (h *Host) DockerCLI() string {
 	const packaged = "/usr/bin/docker"
 	if _, err := os.Stat(packaged); err == nil && h.programs == "" {
 		return packaged
