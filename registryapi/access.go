@@ -170,7 +170,7 @@ func (h *Handler) withholdsCredentials(r *http.Request, q wire.Request) bool {
 	if q.Query.NS == "" || q.Repo.Upstream == "" || q.Repo.Upstream == h.cfg.Names.HostedPrefix {
 		return false
 	}
-	return strings.HasPrefix(r.UserAgent(), "docker/") && strings.Contains(r.UserAgent(), "containerd-client/")
+	return wire.IsContainerdDocker(r.UserAgent())
 }
 
 // challengeFor returns challenge if it is safe to send, and otherwise "". Most clients get only a Bearer challenge,

@@ -127,6 +127,50 @@ func checkWithoutQuorum(h testfarm.HostedRepository, m testfarm.Document, big, u
 	}
 }
 
+// Docker abandons a pull if it cannot list an image's referrers, so it gets an empty list, even if no server is
+// reachable. Other clients must get an error, or they would copy the image without its signatures.
+func TestNoQuorumEmptiesReferrersOnlyForDocker(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		const docker = "docker/29.8.1 go/go1.26 os/linux containerd-client/2.2.0 storage-driver/overlayfs"
+		f := testfarm.Start(t, testfarm.Options{Servers: 3, Agents: 1, Change: func(_ int, c *node.Config) {
+			c.AnonymousWrites = false
+		}})
+		testfarm.SetUser(t, f, f.Nodes[0], "alice", "a")
+		testfarm.SetPermissions(t, f, "rules: [{match: farm.internal/team/*, who: alice, allow: [read, write]}]")
+		h := testfarm.HostedAt(t, f.Agents()[0], "team/app")
+		alice := testfarm.BasicAuth("alice:a")
+
+		image := testfarm.RandomImage(t, 4006, "amd64")
+		signature, err := images.Signature(t.TempDir(), image)
+		testfarm.NoError(t, err)
+		for _, i := range []*images.Image{image, signature} {
+			f.Eventually("the push to succeed", func() bool {
+				const registry = "http://alice:a@127.0.0.1:5000"
+				return images.PushWith(t.Context(), h.Node.Client(), i, registry, h.Name, "", images.Auth{}) == nil
+			})
+		}
+
+		path := "/referrers/" + image.Digest.String()
+		r := h.Want(http.StatusOK, http.MethodGet, path, nil, "Authorization", alice, "User-Agent", docker)
+		if !bytes.Contains(r.Body, []byte(signature.Digest.String())) || r.Header.Get("Warning") != "" {
+			t.Errorf("referrers with a quorum = %s, headers %v; want the signature and no warning", r.Body, r.Header)
+		}
+
+		servers := f.Servers()
+		for _, lost := range [][]*testfarm.Node{servers[:2], servers[2:]} {
+			f.Kill(lost...)
+
+			r = h.Want(http.StatusOK, http.MethodGet, path, nil, "Authorization", alice, "User-Agent", docker)
+			if !bytes.Contains(r.Body, []byte(`"manifests":[]`)) || r.Header.Get("Warning") == "" {
+				t.Errorf("referrers without a quorum = %s, headers %v; want none and a warning", r.Body, r.Header)
+			}
+			for _, client := range []string{"oras/1.3.0", "regclient/regsync", "containerd/2.2.0", "docker/26.1.5"} {
+				wantUnavailable(h, http.MethodGet, path, nil, "Authorization", alice, "User-Agent", client)
+			}
+		}
+	})
+}
+
 func TestNoQuorumStopsServingTagsAfterTTL(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 2, Change: func(_ int, c *node.Config) {

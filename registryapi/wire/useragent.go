@@ -1,0 +1,8 @@
+package wire
+
+import "strings"
+
+// IsContainerdDocker reports whether a User-Agent header identifies Docker with the containerd image store.
+func IsContainerdDocker(userAgent string) bool {
+	return strings.HasPrefix(userAgent, "docker/") && strings.Contains(userAgent, "containerd-client/")
+}
