@@ -108,13 +108,11 @@ func network(protocol, address string) string {
 	return protocol + "6"
 }
 
-// pullAddress returns the registry address to use in image references. It uses localhost only if the node listens
-// there, because another user could otherwise bind the port and intercept pulls.
+// pullAddress returns the first registry address, for use in image references. It uses localhost only if the node
+// listens there, because another user could otherwise bind the port and intercept pulls.
 func pullAddress(listen []string) string {
-	for _, address := range listen {
-		if a, err := netip.ParseAddrPort(address); err == nil && hostnet.IsLocalhost(a.Addr()) {
-			return fmt.Sprint("localhost:", a.Port())
-		}
+	if a, err := netip.ParseAddrPort(listen[0]); err == nil && hostnet.IsLocalhost(a.Addr()) {
+		return fmt.Sprint("localhost:", a.Port())
 	}
 	return listen[0]
 }

@@ -91,6 +91,14 @@ func TestListenWarnsIfExposedWithoutTLS(t *testing.T) {
 	}
 }
 
+func TestPullAddressUsesFirstListener(t *testing.T) {
+	for first, want := range map[string]string{"[::1]:5000": "localhost:5000", "127.0.0.2:5000": "127.0.0.2:5000"} {
+		if got := pullAddress([]string{first, "0.0.0.0:5443"}); got != want {
+			t.Errorf("pullAddress(%s, 0.0.0.0:5443) = %s; want %s", first, got, want)
+		}
+	}
+}
+
 func TestListenToleratesMissingIPv6(t *testing.T) {
 	for failure, want := range map[syscall.Errno]error{
 		syscall.EADDRNOTAVAIL: nil,

@@ -28,6 +28,7 @@ func (l *loader) check() {
 	l.checkPaths()
 	l.checkTrust()
 	l.checkTLS()
+	l.checkEngineAddress()
 	l.checkListeners()
 	l.checkUpstreams()
 	l.checkHosted()
@@ -118,6 +119,33 @@ func (l *loader) checkTLS() {
 					"or set `registry.tls.mode: farm`; on a trusted network, you can set `registry.tls.mode: "+
 					"off` instead", text)
 		}
+	}
+}
+
+// checkEngineAddress verifies that the first address in registry.listen serves plain HTTP on loopback. Local engines
+// use that address. If they cannot, they silently pull from the upstream, which bypasses pins and blocks.
+func (l *loader) checkEngineAddress() {
+	n := l.settings.Node
+	if len(n.Registry.Listen) == 0 {
+		return
+	}
+	first, err := netip.ParseAddrPort(n.Registry.Listen[0])
+	if err != nil {
+		return
+	}
+
+	ip := first.Addr().Unmap()
+	isLocal := ip.IsLoopback() || ip.IsUnspecified()
+	hasTLS := n.RegistryTLS.Mode == node.TLSFiles || n.RegistryTLS.Mode == node.TLSFarm
+	hasWildcard := slices.ContainsFunc(n.Registry.Listen, func(text string) bool {
+		a, err := netip.ParseAddrPort(text)
+		return err == nil && a.Addr().Unmap().IsUnspecified() && a.Port() == first.Port()
+	})
+	usesTLS := hasTLS && hasWildcard // a wildcard's TLS also applies to the loopback addresses on its port
+
+	if !isLocal || usesTLS {
+		l.reportf("registry.listen", "the first address must serve plain HTTP on loopback for this host's container "+
+			`engines, but %s does not: use a list such as ["127.0.0.1:5000", "0.0.0.0:5443"]`, first)
 	}
 }
 

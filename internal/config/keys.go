@@ -71,9 +71,9 @@ func (s *settings) keys() []Key { //nolint:funlen // a table
 			Path:  "registry.listen",
 			Flag:  "registry-listen",
 			field: list(&r.Listen, "ip:port", listenAddress),
-			Help: "Addresses on which the node serves the registry API to container engines. If the list includes " +
-				"127.0.0.1 or 0.0.0.0, the node also listens on [::1], so that another program cannot intercept " +
-				"requests to localhost.",
+			Help: "Addresses on which the node serves the registry API to container engines. The first address " +
+				"must serve plain HTTP on loopback. If the list includes 127.0.0.1 or 0.0.0.0, the node also listens " +
+				"on [::1], so that another program cannot intercept requests to localhost.",
 		},
 		{
 			Path:  "registry.hosts",

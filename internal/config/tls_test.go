@@ -70,8 +70,8 @@ func TestLoadTLSAndAdminTokenFiles(t *testing.T) {
 }
 
 func TestLoadRequiresTLSModeForNonLoopbackAddress(t *testing.T) {
-	for _, listen := range []string{"0.0.0.0:5000", "10.0.0.5:5000", "[::]:5000", "127.0.0.1:5000, 10.0.0.5:5000"} {
-		s := config.Sources{File: file(t, "registry: {listen: ["+strings.ReplaceAll(`"`+listen+`"`, ", ", `", "`)+"]}")}
+	for _, listen := range []string{"0.0.0.0:5443", "10.0.0.5:5000", "[::]:5443"} {
+		s := config.Sources{File: file(t, "registry: {listen: ['127.0.0.1:5000', '"+listen+"']}")}
 		_, err := config.Load(s)
 		if err == nil || !strings.Contains(err.Error(), "registry.tls.mode: off") ||
 			!strings.Contains(err.Error(), "p2pd.yaml:1: registry.listen") {
@@ -88,6 +88,36 @@ func TestLoadRequiresTLSModeForNonLoopbackAddress(t *testing.T) {
 
 	for _, mode := range []string{"off", "false"} { // YAML 1.1 tools convert "off" to false
 		load(t, config.Sources{File: file(t, "registry: {listen: '0.0.0.0:5000', tls: {mode: "+mode+"}}")})
+	}
+}
+
+// Local engines use the first address, and bypass the node unless it serves plain HTTP on loopback.
+func TestLoadRequiresPlainLoopbackAddressFirst(t *testing.T) {
+	for _, c := range []struct {
+		listen, mode string
+		valid        bool
+	}{
+		{"127.0.0.1:5000,0.0.0.0:5443", "farm", true},
+		{"127.0.0.2:5000,10.0.0.5:5000", "farm", true},
+		{"[::1]:5000,[::]:5443", "farm", true},
+		{"[::1]:5000,0.0.0.0:5000", "off", true},
+		{"0.0.0.0:5000", "off", true},
+		{"[::]:5000", "off", true},
+		{"0.0.0.0:5000", "farm", false},
+		{"[::]:5000", "farm", false},
+		{"10.0.0.5:5000", "off", false},
+		{"10.0.0.5:5000,127.0.0.1:5000", "off", false},
+		{"0.0.0.0:5443,127.0.0.1:5000", "farm", false},
+		{"[::1]:5000,0.0.0.0:5000", "farm", false},
+	} {
+		_, err := config.Load(config.Sources{
+			File:    file(t, "registry: {tls: {mode: "+c.mode+"}}"),
+			Environ: []string{"P2PD_REGISTRY_LISTEN=" + c.listen},
+		})
+		hasAdvice := err != nil && strings.Contains(err.Error(), `["127.0.0.1:5000", "0.0.0.0:5443"]`)
+		if (err == nil) != c.valid || hasAdvice == c.valid {
+			t.Errorf("Load with %s and TLS mode %s = %v; want valid: %t", c.listen, c.mode, err, c.valid)
+		}
 	}
 }
 
