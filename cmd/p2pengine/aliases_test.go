@@ -3,7 +3,9 @@ package main
 import (
 	"context"
 	"errors"
+	"io"
 	"maps"
+	"net/http"
 	"path"
 	"slices"
 	"strings"
@@ -286,4 +288,27 @@ func TestReportCountsContainersOfAliases(t *testing.T) {
 			t.Errorf("running = %v; want %d containers of %v", got, len(names), want)
 		}
 	})
+}
+
+// Before version 27.2.1, Docker's containerd image store does not list an image that lacks a compressed layer.
+func TestDockerListsTagsOfRunningContainers(t *testing.T) {
+	responses := map[string]string{
+		"/images/json":       `[{"RepoTags": ["localhost:5000/listed:1"]}]`,
+		"/containers/json":   `[{"Id": "a"}, {"Id": "b"}, {"Id": "c"}, {"Id": "d"}]`,
+		"/containers/a/json": `{"Config": {"Image": "farm.internal:5000/team/web:stable"}}`,
+		"/containers/b/json": `{"Config": {"Image": "farm.internal:5000/team/web"}}`,
+		"/containers/c/json": `{"Config": {"Image": "localhost:5000/listed:1"}}`,
+		"/containers/d/json": `{"Config": {"Image": "` + strings.Repeat("a", 64) + `"}}`,
+	}
+	d := docker{dockerAPI: serveDockerAPI(t, func(w http.ResponseWriter, r *http.Request) {
+		_, _ = io.WriteString(w, responses[r.URL.Path])
+	})}
+
+	got, err := d.listTags(t.Context(), nil)
+	want := []string{
+		"farm.internal:5000/team/web:latest", "farm.internal:5000/team/web:stable", "localhost:5000/listed:1",
+	}
+	if err != nil || !slices.Equal(got, want) {
+		t.Errorf("listTags = %q, %v; want %q", got, err, want)
+	}
 }

@@ -13,6 +13,8 @@ import (
 	"strings"
 	"sync/atomic"
 
+	"github.com/distribution/reference"
+
 	"github.com/pullonce/pullonce/internal/engine/engineconfig"
 	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/internal/rollout/p2pengineapi"
@@ -82,12 +84,31 @@ func (d *docker) inspect(ctx context.Context, name string) (image, error) {
 }
 
 // listTags uses filters, because Docker's containerd image store needs about 100 ms for each image that it lists.
+//
+// Before Docker 27.2.1, that store omits any image that lacks a compressed layer, for example after fast start. The
+// result therefore includes the names that the running containers use.
 func (d *docker) listTags(ctx context.Context, pins []oci.Image) ([]string, error) {
 	filters, err := json.Marshal(map[string]any{"reference": aliasPatterns(pins)})
 	if err != nil {
 		return nil, err
 	}
-	return d.imageTags(ctx, "/images/json", url.Values{"filters": {string(filters)}})
+	tags, err := d.imageTags(ctx, "/images/json", url.Values{"filters": {string(filters)}})
+	if err != nil {
+		return nil, err
+	}
+
+	running, err := d.containers(ctx)
+	if err != nil {
+		return nil, err
+	}
+	for _, c := range running {
+		if name, err := reference.ParseNormalizedNamed(c.imageName); err == nil {
+			tags = append(tags, reference.FamiliarString(reference.TagNameOnly(name)))
+		}
+	}
+
+	slices.Sort(tags)
+	return slices.Compact(tags), nil
 }
 
 // aliasPatterns returns a set of path.Match patterns that match all aliases of the pins. An alias consists of an

@@ -24,7 +24,7 @@ type inspected struct {
 // names with an IPv6 address are invalid.
 func serveImages(t *testing.T, images map[string]inspected, architecture string) *dockerAPI {
 	var mu sync.Mutex
-	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+	return serveDockerAPI(t, func(w http.ResponseWriter, r *http.Request) {
 		mu.Lock()
 		defer mu.Unlock()
 
@@ -46,7 +46,11 @@ func serveImages(t *testing.T, images map[string]inspected, architecture string)
 		} else if err := json.NewEncoder(w).Encode(images[name]); err != nil {
 			t.Error(err)
 		}
-	}))
+	})
+}
+
+func serveDockerAPI(t *testing.T, handler http.HandlerFunc) *dockerAPI {
+	server := httptest.NewServer(handler)
 	t.Cleanup(server.Close)
 
 	return &dockerAPI{transport: &http.Transport{DialContext: func(ctx context.Context, _, _ string) (net.Conn, error) {
