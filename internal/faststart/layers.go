@@ -9,7 +9,6 @@ import (
 	"fmt"
 	"io"
 	"net"
-	"net/netip"
 	"slices"
 	"strings"
 	"time"
@@ -48,13 +47,14 @@ type Deps struct {
 // A Sender sends layers to this host's snapshotter.
 type Sender struct {
 	deps        Deps
+	naming      p2pengineapi.Naming
 	credentials *lru.Cache[oci.Repository, auth.Caller]
 }
 
 // NewSender returns a Sender with no cached credentials.
 func NewSender(deps Deps) *Sender {
 	credentials := lru.New[oci.Repository, auth.Caller](maxCachedCredentials, credentialsTTL)
-	return &Sender{deps: deps, credentials: credentials}
+	return &Sender{deps: deps, naming: p2pengineapi.NewNaming(deps.Names, deps.Listen), credentials: credentials}
 }
 
 // CacheCredentials saves the credentials from a local manifest request for repo, so that SendLayer can reuse them.
@@ -68,16 +68,16 @@ func (s *Sender) CacheCredentials(repo oci.Repository, c auth.Caller) { s.creden
 func (s *Sender) SendLayer(
 	ctx context.Context, q p2pengineapi.LayerQuery, begin func(p2pengineapi.Layer) io.Writer,
 ) error {
-	if !q.Original && s.excludes(q.Image) {
-		return fmt.Errorf("%w: the repository is excluded by fast_start.exclude", oci.ErrNotFound)
-	}
-
 	image, err := s.parsePulled(q.Image)
 	if err != nil {
 		return err
 	}
 
 	repo := image.Repository
+	if !q.Original && s.excludes(repo) {
+		return fmt.Errorf("%w: the repository is excluded by fast_start.exclude", oci.ErrNotFound)
+	}
+
 	caller, _ := s.credentials.Get(repo)
 	caller.Local = true
 	caller.Arrived = time.Now()
@@ -130,18 +130,14 @@ func (s *Sender) LayerMounted(q p2pengineapi.LayerQuery) {
 	}
 }
 
-// excludes reports whether an image is excluded from fast start, so that the engine must unpack it.
+// excludes reports whether repo is excluded from fast start, so that the engine must unpack its images.
 //
 // An agent that runs in a pod must exclude its own image. After a token rotation, mounted layers are unusable until the
 // agent has verified them, so the agent would have to be running before its own container could start.
-func (s *Sender) excludes(name string) bool {
-	image, err := s.deps.Names.Image(name)
-	if err != nil {
-		return false
-	}
+func (s *Sender) excludes(repo oci.Repository) bool {
 	return slices.ContainsFunc(s.deps.Exclude, func(text string) bool {
 		excluded, err := s.deps.Names.Image(text)
-		return err == nil && excluded.Repository == image.Repository
+		return err == nil && excluded.Repository == repo
 	})
 }
 
@@ -157,27 +153,18 @@ func (s *Sender) authorizeLayer(ctx context.Context, repo oci.Repository, d oci.
 	return s.deps.Mirror.StatBlob(ctx, repo, d)
 }
 
-// parsePulled converts the image name used by a local engine to the image's name in the farm.
+// parsePulled converts the image name used by a local engine to the image's name in the farm. It removes an address
+// only if this node listens there, because any local user could serve a private image's manifest on another address.
 func (s *Sender) parsePulled(image string) (oci.Image, error) {
 	address, rest, _ := strings.Cut(image, "/")
-	host, port, err := net.SplitHostPort(address)
-	if err != nil {
-		return s.deps.Names.Image(image)
-	}
-
-	ip, _ := netip.ParseAddr(host)
-	isLoopback := host == "localhost" || ip.IsLoopback()
-	isOwnPort := slices.ContainsFunc(s.deps.Listen, func(listen string) bool {
-		return strings.HasSuffix(listen, ":"+strings.TrimPrefix(port, "0"))
-	})
+	host, port, _ := net.SplitHostPort(address)
 
 	switch {
-	case !isOwnPort: // another registry: leave the name unchanged
-	case p2pengineapi.IsGrantAddress(address):
-		image = p2pengineapi.GrantPath(rest)
-	case isLoopback:
+	case s.naming.IsListener(address):
 		image = rest
-	case host == s.deps.Names.HostedPrefix:
+	case p2pengineapi.IsGrantAddress(address) && s.naming.IsListener(net.JoinHostPort(host, port[1:])):
+		image = p2pengineapi.GrantPath(rest)
+	case host == s.deps.Names.HostedPrefix && s.naming.IsListener("localhost:"+port):
 		image = host + "/" + rest
 	}
 

@@ -56,9 +56,12 @@ func TestOpenLayerRejectsExcludedRepository(t *testing.T) {
 		testfarm.BuildGzipImage(t, f, "team/agent", 3801, 5000)
 
 		testfarm.AwaitUnpacked(t, f, f.Nodes[0], testfarm.LayerOf(testfarm.Web, layer))
-		_, err := testfarm.OpenLayer(t, f.Nodes[0], testfarm.LayerOf("docker.io/team/agent:1", layer))
-		if err == nil || !strings.Contains(err.Error(), "fast_start.exclude") {
-			t.Errorf("OpenLayer(excluded repository) = %v; want an error that mentions fast_start.exclude", err)
+		for _, registry := range []string{"docker.io", "localhost:5000", "127.0.0.1:05000/docker.io"} {
+			name := registry + "/team/agent:1"
+			_, err := testfarm.OpenLayer(t, f.Nodes[0], testfarm.LayerOf(name, layer))
+			if err == nil || !strings.Contains(err.Error(), "fast_start.exclude") {
+				t.Errorf("OpenLayer(%s) = %v; want an error that mentions fast_start.exclude", name, err)
+			}
 		}
 	})
 }

@@ -56,7 +56,7 @@ func (n Naming) Resolve(address, path string) (oci.Repository, Match) {
 	case names.Serves(oci.CanonicalUpstream(address)):
 		ns = address
 		match = Certain
-	case n.isListener(address):
+	case n.IsListener(address):
 		match = Certain
 	case n.HostedPrefix != "" && strings.EqualFold(host, n.HostedPrefix):
 		names.Default = n.HostedPrefix
@@ -74,9 +74,9 @@ func (n Naming) Resolve(address, path string) (oci.Repository, Match) {
 	return repo, match
 }
 
-// isListener reports whether a connection from this host to address can only reach this node. The address must include
+// IsListener reports whether a connection from this host to address can only reach this node. The address must include
 // its port, because Podman names local builds "localhost/NAME".
-func (n Naming) isListener(address string) bool {
+func (n Naming) IsListener(address string) bool {
 	a, err := netip.ParseAddrPort(address)
 	isLoopback := err == nil && a.Addr().IsLoopback() && a.String() == address // excludes the address in a GrantName
 
