@@ -18,7 +18,6 @@ const maxEngineName = 40
 type recording struct {
 	request  recorder.Request
 	manifest bool                    // a manifest request has yet to be reported
-	hosted   bool                    // the repository has no upstream
 	blobDone func(recorder.Response) // reports the outcome of a layer request; may be nil
 	err      error
 }
@@ -37,12 +36,12 @@ func (h *Handler) beginRecording(w *response, r *http.Request, q wire.Request) {
 			Address: auth.CallerOf(r.Context()).Address,
 			Name:    name[:min(len(name), maxEngineName)],
 		},
-		Name:  oci.Image{Repository: q.Repo, Tag: q.Ref.Tag, Digest: q.Ref.Digest},
-		Head:  r.Method == http.MethodHead,
-		Start: w.start,
+		Name:   oci.Image{Repository: q.Repo, Tag: q.Ref.Tag, Digest: q.Ref.Digest},
+		Hosted: h.isHosted(q.Repo),
+		Head:   r.Method == http.MethodHead,
+		Start:  w.start,
 	}
 	w.pull.manifest = q.Kind == wire.KindManifest
-	w.pull.hosted = h.isHosted(q.Repo)
 
 	if !w.pull.manifest {
 		w.pull.request.Name.Digest = q.Digest
@@ -68,7 +67,7 @@ func (h *Handler) endRecording(w *response) {
 		outcome.Result = pulls.Failed
 	case w.status >= http.StatusBadRequest:
 		outcome.Result = pulls.Refused
-		outcome.NeedsCredentials = w.status == http.StatusUnauthorized && !w.pull.hosted
+		outcome.NeedsCredentials = w.status == http.StatusUnauthorized && !w.pull.request.Hosted
 		outcome.Blocked = w.Header().Get(oci.BlockedHeader) != ""
 	}
 	if w.status < http.StatusBadRequest {

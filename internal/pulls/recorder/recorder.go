@@ -45,6 +45,7 @@ func (e Engine) isDoctor() bool { return strings.HasPrefix(e.Name, "p2pctl") }
 type Request struct {
 	Engine Engine
 	Name   oci.Image // includes the tag or digest from the URL
+	Hosted bool      // the repository has no upstream
 	Head   bool
 	Start  time.Time
 }
@@ -174,7 +175,8 @@ func (r *Recorder) clearDenials(q Request) {
 }
 
 func (r *Recorder) recordRequest(q Request) {
-	if !q.Engine.isDoctor() {
+	mayBePush := q.Hosted && q.Head // pushes also reach servers that have no engine
+	if !q.Engine.isDoctor() && !mayBePush {
 		r.lastRequest = q.Start
 	}
 }
@@ -345,7 +347,8 @@ func (r *Recorder) all() []*record {
 	return slices.Clone(r.records)
 }
 
-// LastRequest returns when an engine last requested a manifest or blob, or zero.
+// LastRequest returns when an engine last requested a manifest or blob, or zero. HEAD requests for hosted repositories
+// do not count.
 func (r *Recorder) LastRequest() time.Time {
 	r.mu.Lock()
 	defer r.mu.Unlock()

@@ -220,6 +220,42 @@ func TestWarmIncludesServersWithEngine(t *testing.T) {
 	})
 }
 
+// A push sends HEAD requests to the servers. They must not make a server look as if it had an engine, but a pull does.
+func TestWarmSkipsEnginelessServerAfterPush(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 1, Change: func(_ int, c *node.Config) {
+			c.AnonymousWrites = false
+		}})
+		server, agent := f.Servers()[0], f.Agents()[0]
+		testfarm.SetUser(t, f, server, "alice", "a")
+		testfarm.SetPermissions(t, f, "rules: [{match: farm.internal/team/*, who: alice, allow: [read, write]}]")
+		testfarm.AttachP2pengine(t, f, agent)
+		testfarm.PutImage(t, f, 2722, testfarm.Web, "stable", 2048)
+		warm := func() imageapi.Result {
+			return testfarm.RunImageCommand(t, f, imageapi.Warm, testfarm.WebStable,
+				imageapi.Request{TTLSeconds: testfarm.Hour, MinHostsPercent: 100, Engine: true})
+		}
+
+		const repo = "farm.internal/team/app"
+		image := testfarm.RandomImage(t, 2723, "amd64")
+		for _, n := range []*testfarm.Node{agent, server} {
+			f.Eventually("the push to succeed", func() bool {
+				const registry = "http://alice:a@127.0.0.1:5000"
+				return images.PushWith(t.Context(), n.Client(), image, registry, repo, "1", images.Auth{}) == nil
+			})
+			n.Request(t.Context(), http.MethodHead, repo+"/manifests/1", "Authorization", testfarm.BasicAuth("alice:a"))
+			if r := warm(); !r.Started {
+				t.Errorf("warm after a push to %s = %+v; want it to skip the server", n.Name(), r.Hosts)
+			}
+		}
+
+		server.Request(t.Context(), http.MethodGet, repo+"/manifests/1", "Authorization", testfarm.BasicAuth("alice:a"))
+		if r := warm(); r.Started || !advisesP2pengine(r.Hosts, server) {
+			t.Errorf("warm after a pull through the server = %+v; want a failure that identifies the server", r.Hosts)
+		}
+	})
+}
+
 // A pin with a TTL reports its expiry in a warning and a metric. A pin without a TTL causes no warning.
 func TestPinWithTTLWarnsAboutExpiry(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
