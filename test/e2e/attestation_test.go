@@ -6,6 +6,7 @@ import (
 	"context"
 	"os"
 	"path/filepath"
+	"strings"
 	"testing"
 
 	"github.com/pullonce/pullonce/test/hub"
@@ -120,5 +121,50 @@ func TestOutageDocker29PullsImagesWithAttestations(t *testing.T) {
 		w.within(t, pullTime, "Docker 29 pull of "+name, func(ctx context.Context) error {
 			return wantImageID(index.Digest.Hex())(dockerPull(ctx, docker[1], name))
 		})
+	}
+}
+
+// Docker 29 requests the referrers of an image's attestation, which the farm cannot list without a quorum. The pull
+// must succeed regardless.
+func TestOutageDocker29PullsHostedWithoutQuorum(t *testing.T) {
+	systemtest.OnlyLong(t, "TestNoQuorumEmptiesReferrersOnlyForDocker covers the node's responses")
+	t.Parallel()
+	docker29 := systemtest.Tool("docker-29")
+	w := newWorld(t, docker29+"/dockerd")
+	hosts := w.hosts(t, "h", 3)
+	nodes := w.nodes(t, hosts, "")
+	awaitCatalog(t, nodes...)
+
+	survivor := hosts[2]
+	survivor.UsePrograms(docker29)
+	docker, err := survivor.StartDockerdWithBridge(w.ctx)
+	if err != nil {
+		t.Fatal(err)
+	}
+	crane := func(args ...string) (string, error) {
+		return survivor.Run(w.ctx, netfarm.Spec{Args: append([]string{w.programs.crane}, args...)})
+	}
+
+	const repo = nodePrefix + "/team/app"
+	push := func(tag string, seed uint64) *images.Image {
+		index, _ := w.attestedImage(t, w.hub, "team/"+tag, seed)
+		if _, err := crane("copy", "127.0.0.1:5000/team/"+tag+":1", repo+":"+tag); err != nil {
+			t.Fatal(err)
+		}
+		return index
+	}
+	first, second := push("first", 4420), push("second", 4421)
+	names := map[string]*images.Image{repo + ":first": first, repo + "@" + second.Digest.String(): second}
+
+	nodes[0].Kill()
+	nodes[1].Kill()
+	for name, index := range names {
+		w.within(t, pullTime, "Docker 29 pull of "+name, func(ctx context.Context) error {
+			return wantImageID(index.Digest.Hex())(dockerPull(ctx, docker, name))
+		})
+	}
+
+	if _, err := crane("ls", repo); err == nil || !strings.Contains(err.Error(), "no quorum") {
+		t.Errorf("crane ls = %v; want an error that reports the lost quorum", err)
 	}
 }
