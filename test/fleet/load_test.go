@@ -211,19 +211,33 @@ func pull(ctx context.Context, h *host, image taggedImage) error {
 	return nil
 }
 
-// checkFetchedOnce checks that each published blob was downloaded from the upstream exactly once (P1).
-func (l *load) checkFetchedOnce() {
+// checkFetchedOnce checks that each published blob was downloaded from the upstream exactly once (P1). It tolerates,
+// and logs, a complete or partial second copy of at most maxDuplicates blobs.
+func (l *load) checkFetchedOnce(maxDuplicates int) {
 	l.f.t.Helper()
 	published, _ := l.images()
 	sent := l.f.hub.Stats().Blobs
 
+	duplicates := 0
 	for _, image := range published {
 		for _, blob := range image.Blobs() {
-			if got := sent[blob.Digest.String()].Bytes; got != blob.Size {
-				l.f.t.Errorf("upstream sent %d bytes of blob %s (tag %s); want %d",
-					got, blob.Digest, image.tag, blob.Size)
+			got := sent[blob.Digest.String()].Bytes
+			if got == blob.Size {
+				continue
 			}
+
+			result := fmt.Sprintf("upstream sent %d bytes of blob %s (tag %s)", got, blob.Digest, image.tag)
+			if got < blob.Size || got > 2*blob.Size {
+				l.f.t.Errorf("%s; want %d", result, blob.Size)
+				continue
+			}
+			duplicates++
+			l.f.t.Logf("duplicate download: %s, which has %d bytes", result, blob.Size)
 		}
+	}
+
+	if duplicates > maxDuplicates {
+		l.f.t.Errorf("upstream sent a second copy of %d blobs; want at most %d", duplicates, maxDuplicates)
 	}
 }
 

@@ -46,16 +46,22 @@ func TestFarmFormsInAnyStartOrder(t *testing.T) {
 			for _, h := range f.hosts {
 				f.must(f.load.push(interrupted, h))
 			}
-			f.load.checkFetchedOnce()
+			f.load.checkFetchedOnce(0)
 			f.load.checkAllPushed()
 		})
 	}
 }
 
 // Every host can be replaced, one at a time, while the farm is under load (P13). No pushed image, user or pin is lost
-// (P5), and no blob is downloaded from the upstream twice (P1).
+// (P5), and the replacements do not cause cached blobs to be downloaded from the upstream again (P1).
 func TestRollingReplacementPreservesData(t *testing.T) {
 	t.Parallel()
+
+	// On a busy machine, two hosts can download the same new blob: one host may be briefly unresponsive, or a new host
+	// may claim the blob before gossip has announced that host. See "Duplicate downloads" in docs/failures.md. Allow a
+	// second copy of one image, which has a configuration and two layers. The tests in virtual time allow none.
+	const maxDuplicates = 3
+
 	kill := func(f *fleet, h *host) { f.kill(h) }
 	drain := func(f *fleet, h *host) {
 		f.mustP2pctl(h, "node", "drain")
@@ -99,7 +105,7 @@ func TestRollingReplacementPreservesData(t *testing.T) {
 			f.load.awaitPushes()
 			f.awaitHealthy()
 			f.checkUserAndPin()
-			f.load.checkFetchedOnce()
+			f.load.checkFetchedOnce(maxDuplicates)
 			f.load.checkAllPushed()
 		})
 	}
