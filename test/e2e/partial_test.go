@@ -3,6 +3,7 @@
 package e2e
 
 import (
+	"bytes"
 	"context"
 	"crypto/rand"
 	"fmt"
@@ -76,7 +77,11 @@ func TestPodmanPullsOnlyChangedFiles(t *testing.T) {
 		for i, p := range readers {
 			w.within(t, pullTime, fmt.Sprintf("host %d: podman pull of version %s", i+1, version),
 				func(ctx context.Context) error {
-					return p.Pull(ctx, "quay.io/team/app:"+version)
+					image := "quay.io/team/app:" + version
+					if err := p.Pull(ctx, image); err != nil {
+						return err
+					}
+					return comparePulledFiles(ctx, p, image, dir)
 				})
 		}
 		return quay.Stats().BlobBytes - before
@@ -94,4 +99,32 @@ func TestPodmanPullsOnlyChangedFiles(t *testing.T) {
 	if got := pull("2"); got > 10*size {
 		t.Errorf("upstream sent %d bytes after three %d-byte files changed; want at most %d", got, size, 10*size)
 	}
+}
+
+// comparePulledFiles returns an error unless /data in the image's top layer contains a copy of every file in dir. A
+// successful partial pull does not guarantee this, because Podman 4.3 can discard the error for a corrupt range.
+func comparePulledFiles(ctx context.Context, p *netfarm.Podman, image, dir string) error {
+	layer, err := p.CLI(ctx, "image", "inspect", "--format", "{{.GraphDriver.Data.UpperDir}}", image)
+	if err != nil {
+		return err
+	}
+	files, err := os.ReadDir(dir)
+	if err != nil {
+		return err
+	}
+
+	for _, file := range files {
+		want, err := os.ReadFile(filepath.Join(dir, file.Name()))
+		if err != nil {
+			return err
+		}
+		got, err := os.ReadFile(filepath.Join(layer, "data", file.Name()))
+		if err != nil {
+			return fmt.Errorf("read pulled file: %w", err)
+		}
+		if !bytes.Equal(got, want) {
+			return fmt.Errorf("pulled file /data/%s differs from the published file", file.Name())
+		}
+	}
+	return nil
 }

@@ -29,6 +29,12 @@ func (h *Host) NewPodman(registries string) (*Podman, error) {
 
 // EnablePartialPulls enables partial pulls, in which podman downloads only the files it is missing from a layer. This
 // requires layers in zstd:chunked format.
+//
+// It also disables podman's garbage collector, to avoid a race in Podman 4.3 (containers/storage 1.43, pkg/chunked)
+// that occurs with any registry. The collector can close an extracted file while setFileAttrs is still using its
+// descriptor. If the resulting error occurs in one of the layer's last files, podman downloads the whole layer and
+// cannot reuse its files later. Otherwise, storeMissingFiles stops and discards the error, so the pull succeeds
+// although the remaining files are missing.
 func (p *Podman) EnablePartialPulls() error {
 	file := filepath.Join(p.dir, "storage.conf")
 	err := writeFile(file, fmt.Sprintf(`[storage]
@@ -42,7 +48,7 @@ pull_options = {enable_partial_images = "true", use_hard_links = "false", ostree
 		return fmt.Errorf("configure podman storage on %s: %w", p.host.name, err)
 	}
 
-	p.env = append(p.env, "CONTAINERS_STORAGE_CONF="+file)
+	p.env = append(p.env, "CONTAINERS_STORAGE_CONF="+file, "GOGC=off")
 	return nil
 }
 
