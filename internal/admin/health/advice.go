@@ -134,23 +134,27 @@ func (s *assessment) dropConsequences() {
 	})
 }
 
-// AddPinTags adds the matching tag from s.Pins after each digest in the warnings, and replaces the digest in a
+// digestMention matches a whole digest of any length, or the command that inspects it.
+var digestMention = regexp.MustCompile(inspectCommand(`sha\d+:[0-9a-f]+`) + `|sha\d+:[0-9a-f]+`)
+
+// AddPinTags adds the matching tag from s.Pins after each short digest in the warnings, and replaces the digest in a
 // suggested command. Tags are added in this separate step because they may be private, whereas any client can read the
 // warnings. The caller must first limit s.Pins to the pins that the client may see.
 func AddPinTags(s *adminapi.FarmStatus) {
-	var pairs []string
-	for _, pin := range s.Pins {
+	tagged := map[string]string{}
+	for _, pin := range slices.Backward(s.Pins) { // the first pin of a digest takes precedence
 		short := imageapi.ShortDigest(pin.Name)
 		tag := pin.Name.ByTag().String()
-		pairs = append(pairs, short, short+" ("+tag+")", inspectCommand(short), inspectCommand(tag))
+		tagged[short] = short + " (" + tag + ")"
+		tagged[inspectCommand(short)] = inspectCommand(tag)
 	}
+	addTag := func(mention string) string { return cmp.Or(tagged[mention], mention) }
 
-	names := strings.NewReplacer(pairs...)
-	s.Summary = names.Replace(s.Summary)
+	s.Summary = digestMention.ReplaceAllStringFunc(s.Summary, addTag)
 	s.Warnings = slices.Clone(s.Warnings)
 	for i, w := range s.Warnings {
-		s.Warnings[i].Text = names.Replace(w.Text)
-		s.Warnings[i].Advice = names.Replace(w.Advice)
+		s.Warnings[i].Text = digestMention.ReplaceAllStringFunc(w.Text, addTag)
+		s.Warnings[i].Advice = digestMention.ReplaceAllStringFunc(w.Advice, addTag)
 	}
 }
 

@@ -9,7 +9,10 @@ import (
 	"time"
 
 	"github.com/pullonce/pullonce/internal/admin/adminapi"
+	"github.com/pullonce/pullonce/internal/admin/health"
 	"github.com/pullonce/pullonce/internal/farm/member"
+	"github.com/pullonce/pullonce/internal/imageapi"
+	"github.com/pullonce/pullonce/internal/oci"
 )
 
 func TestSummaryReportsProblemAndAdvice(t *testing.T) {
@@ -97,5 +100,32 @@ func TestAdviceUsesNodeIDIfHostNameIsAmbiguous(t *testing.T) {
 
 	if got, want := s.Warnings[0].Advice, "`p2pctl node rm id-2`"; !strings.Contains(got, want) {
 		t.Errorf("advice = %q; want it to contain %q", got, want)
+	}
+}
+
+func TestAddPinTagsMatchesOnlyShortDigests(t *testing.T) {
+	const short = "sha256:aaaaaaaaaaaa"
+	full := "sha256:" + strings.Repeat("a", 64)
+	name, err := oci.ParseImage("docker.io/team/web:stable@" + full)
+	if err != nil {
+		t.Fatal(err)
+	}
+
+	for text, want := range map[string]string{
+		"image " + short + ": no space":        "image " + short + " (docker.io/team/web:stable): no space",
+		"`p2pctl image inspect " + short + "`": "`p2pctl image inspect docker.io/team/web:stable`",
+		"pull team/web@" + full + ": EOF":      "pull team/web@" + full + ": EOF",
+		"truncated " + full[:30]:               "truncated " + full[:30],
+	} {
+		s := adminapi.FarmStatus{
+			Summary:  text,
+			Warnings: []adminapi.Warning{{Text: text, Advice: text}},
+			Pins:     []imageapi.Pin{{Name: name}},
+		}
+
+		health.AddPinTags(&s)
+		if w := s.Warnings[0]; s.Summary != want || w.Text != want || w.Advice != want {
+			t.Errorf("AddPinTags(%q) = %q, %q, %q; want %q", text, s.Summary, w.Text, w.Advice, want)
+		}
 	}
 }
