@@ -312,6 +312,29 @@ func TestImportNeedsReplaceForPinnedOrHostedTags(t *testing.T) {
 	})
 }
 
+// The pin already matches the archive, but the import would also move the stored tag away from the newer version,
+// which retention could then delete.
+func TestImportNeedsReplaceForRolledBackTag(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.RolloutFarm(t, 1, func(_ int, c *node.Config) {
+			all, err := auth.ParsePattern("*")
+			testfarm.NoError(t, err)
+			c.Hosted.Retention = []hostedpkg.Rule{{Match: all, Tags: "*", KeepTags: 1, KeepDigests: 1}}
+		})
+		app := testfarm.HostedAt(t, f.Nodes[0], "team/app")
+		older := app.PushSmallImage(9175, "stable").Digest
+		archive, _ := testfarm.ExportFrom(t, f, imageapi.Export{Hosted: true})
+		newer := app.PushSmallImage(9176, "stable").Digest
+		pinAt(t, f, app.Name+":stable", older)
+
+		_, err := f.Nodes[0].Admin().ImportImages(t.Context(), imageapi.Import{}, bytes.NewReader(archive))
+		wantAdminStatus(t, "import over a rolled-back tag", err, http.StatusConflict)
+
+		prune(t, f)
+		testfarm.NoError(t, app.Pull(newer.String()))
+	})
+}
+
 func TestImportRejectsInvalidArchive(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.RolloutFarm(t, 1)
