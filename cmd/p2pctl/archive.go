@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"io"
 	"os"
+	"slices"
 	"strings"
 	"sync"
 
@@ -176,6 +177,12 @@ func importText(r adminapi.ImageResult) string {
 	}
 
 	for _, tag := range r.Replaced {
+		// An import never creates a pin for a hosted tag, so a pin that it did not move already had this digest.
+		isPinned := slices.ContainsFunc(r.Pins, func(p imageapi.Pin) bool { return p.Name == tag.Name })
+		if isPinned && !tag.Pinned && tag.Kind == imageapi.Hosted {
+			fmt.Fprintf(&out, "%s was already pinned at %s\n", tag.Name.ByTag(), tag.Name.Digest)
+			continue
+		}
 		fmt.Fprintf(&out, "replaced %s, which was %s at %s\n", tag.Name.ByTag(), tag.State(), tag.Old)
 	}
 	if r.Truncated {
