@@ -16,10 +16,36 @@ import (
 	"github.com/pullonce/pullonce/test/netfarm"
 	"github.com/pullonce/pullonce/test/process"
 	"github.com/pullonce/pullonce/test/systemtest"
+	"github.com/pullonce/pullonce/test/testfarm"
 )
 
-// This test follows "Lost images" in docs/runbook.md, after the only server has been replaced. Each tag is named
-// after the way in which it is recovered. The final prune is omitted, because it needs a ten-minute wait.
+// lostImagesCommand returns the arguments of the p2pctl command that starts with prefix in a step of "Lost images". The
+// values replace the command's placeholders, such as FILE, in order.
+func lostImagesCommand(t *testing.T, step int, prefix string, values ...string) []string {
+	t.Helper()
+	page, err := os.ReadFile("../../docs/runbook.md")
+	if err != nil {
+		t.Fatal(err)
+	}
+
+	_, section, _ := strings.Cut(string(page), "### Lost images")
+	text := regexp.MustCompile(fmt.Sprintf(`(?m)^%d\. .*(\n .*)*`, step)).FindString(section)
+	found := regexp.MustCompile("`p2pctl (" + prefix + "[^`]*)`").FindStringSubmatch(text)
+	if found == nil {
+		t.Fatalf("step %d = %q; want the command p2pctl %s", step, text, prefix)
+	}
+
+	args := strings.Fields(found[1])
+	for i, arg := range args {
+		if arg == strings.ToUpper(arg) {
+			args[i], values = values[0], values[1:]
+		}
+	}
+	return args
+}
+
+// This test follows "Lost images" in docs/runbook.md, after the only server has been replaced. Most tags are named
+// after the way in which they are recovered. Step 5 does not wait for hosted.gc_grace, which is at least ten minutes.
 func TestLostImagesRunbook(t *testing.T) {
 	t.Parallel()
 	systemtest.OnlyLong(t, "the tests in internal/hosted/farmtest cover lost images")
@@ -30,6 +56,7 @@ func TestLostImagesRunbook(t *testing.T) {
 	agentHost.UsePrograms(docker29)
 	docker := w.dockerds(t, hosts[2:])[0]
 
+	const app, local = "farm.internal/team/app", nodePrefix + "/team/app"
 	must := func(err error) {
 		t.Helper()
 		if err != nil {
@@ -42,17 +69,42 @@ func TestLostImagesRunbook(t *testing.T) {
 		must(err)
 		return n
 	}
-	p2pctl := func(h *netfarm.Host, args ...string) error {
+	output := func(h *netfarm.Host, args ...string) (string, error) {
 		command := append([]string{w.programs.p2pctl, "--socket", h.AdminSocket()}, args...)
 		out, err := h.Run(w.ctx, netfarm.Spec{Args: command})
 		t.Logf("p2pctl %s: %s", strings.Join(args, " "), out)
+		return out, err
+	}
+	p2pctl := func(h *netfarm.Host, args ...string) error {
+		_, err := output(h, args...)
 		return err
+	}
+	step := func(n int, prefix string, values ...string) error {
+		t.Helper()
+		return p2pctl(newHost, lostImagesCommand(t, n, prefix, values...)...)
+	}
+	// importReplacing runs a step's import, which must need --replace, and moves back the tags on "replaced" lines.
+	importReplacing := func(n int, archive string) {
+		t.Helper()
+		args := lostImagesCommand(t, n, "image import", archive)
+		if err := p2pctl(newHost, args...); !strings.Contains(fmt.Sprint(err), "use --replace") {
+			t.Fatalf("import in step %d = %v; want an error that suggests --replace", n, err)
+		}
+
+		out, err := output(newHost, append(args, "--replace")...)
+		must(err)
+		for _, line := range regexp.MustCompile(`(?m)^replaced (\S+), .* at (\S+)$`).FindAllStringSubmatch(out, -1) {
+			command := "pin"
+			if strings.HasPrefix(line[1], app) {
+				command = "image retag"
+			}
+			must(step(2, command, line[1], line[2]))
+		}
 	}
 	crane := func(h *netfarm.Host, args ...string) error {
 		_, err := h.Run(w.ctx, netfarm.Spec{Args: append([]string{w.programs.crane}, args...)})
 		return err
 	}
-	const app, local = "farm.internal/team/app", nodePrefix + "/team/app"
 	file := func(name string) string { return filepath.Join(w.farm.Dir(), name) }
 
 	old := start(oldHost, "", oldHost)
@@ -64,18 +116,47 @@ func TestLostImagesRunbook(t *testing.T) {
 	must(netfarm.WaitFarm(w.ctx, old, agent))
 	awaitCatalog(t, old, agent)
 
-	tags := []string{"backup", "cached", "docker", "crane", "same", "untagged"}
-	for i, tag := range append(tags, "new") {
-		w.image(t, w.hub, "library/app", tag,
+	digests := map[string]string{}
+	for i, name := range []string{
+		"backup", "cached", "docker", "crane", "same", "untagged", "new", "moved",
+		"good-1", "faulty-1", "good-2", "faulty-2",
+	} {
+		image := w.image(t, w.hub, "library/app", name,
 			images.Spec{Compression: images.Gzip, Layers: images.RandomLayers(70+uint64(i), mib)})
+		digests[name] = image.Digest.String()
 	}
-	const source = "127.0.0.1:5000/library/app:"
-	for _, tag := range tags {
-		must(crane(oldHost, "copy", source+tag, local+":"+tag))
-		if tag == "backup" {
-			must(p2pctl(oldHost, "image", "export", "--hosted", "--file", file("images.tar")))
-		}
+	push := func(h *netfarm.Host, name, tag string) error {
+		return crane(h, "copy", "127.0.0.1:5000/library/app:"+name, local+":"+tag)
 	}
+	rollBack := func(tag, good, faulty string) {
+		must(push(oldHost, good, tag))
+		must(push(oldHost, faulty, tag))
+		must(crane(agentHost, "pull", local+":"+tag, file("pulled.tar")))
+		must(p2pctl(oldHost, "rollback", app+":"+tag))
+	}
+	importImage := func(repo string, seed uint64) (digest string) {
+		image := w.image(t, w.hub, repo, "1",
+			images.Spec{Compression: images.Gzip, Layers: images.RandomLayers(seed, mib)})
+		must(os.WriteFile(file("import.tar"), testfarm.LayoutOf(t, image, "docker.io/"+repo+":1").Tar(t), 0o600))
+		must(p2pctl(oldHost, "image", "import", file("import.tar"), "--replace"))
+		return image.Digest.String()
+	}
+
+	must(push(oldHost, "backup", "backup"))
+	must(push(oldHost, "moved", "moved"))
+	rollBack("rolled-back", "good-1", "faulty-1")
+	digests["saved"] = importImage("library/saved", 90)
+	importImage("library/saved", 91)
+	must(p2pctl(oldHost, "image", "export", "--hosted", "--imported", "--file", file("images.tar")))
+
+	// Only the catalog backup contains the following changes.
+	for _, tag := range []string{"cached", "docker", "crane", "same", "untagged"} {
+		must(push(oldHost, tag, tag))
+	}
+	must(push(oldHost, "backup", "moved"))
+	rollBack("rolled-back-later", "good-2", "faulty-2")
+	must(p2pctl(oldHost, "rollback", "saved:1"))
+	importImage("library/lost", 92)
 	must(crane(oldHost, "delete", local+":untagged"))
 	must(crane(agentHost, "pull", local+":cached", file("pulled.tar")))
 	must(crane(agentHost, "manifest", local+":same"))
@@ -85,45 +166,64 @@ func TestLostImagesRunbook(t *testing.T) {
 	start(newHost, serverToken, newHost, agentHost)
 	must(p2pctl(newHost, "catalog", "restore", "--force", file("catalog.backup")))
 	must(process.Poll(w.ctx, func(context.Context) error { return crane(agentHost, "ls", local) }))
-	if err := crane(agentHost, "copy", source+"new", local+":crane"); !strings.Contains(fmt.Sprint(err), "503") {
+	if err := push(agentHost, "new", "crane"); !strings.Contains(fmt.Sprint(err), "503") {
 		t.Errorf("push to a lost tag while the old server may return = %v; want status 503", err)
 	}
 
-	must(p2pctl(newHost, "node", "rm", oldHost.Name()))
-	must(p2pctl(newHost, "image", "import", file("images.tar")))
-	must(p2pctl(newHost, "image", "export", app+":cached", "--file", file("cached.tar")))
-	must(p2pctl(newHost, "image", "import", file("cached.tar")))
+	must(step(1, "node rm", oldHost.Name()))
+
+	importReplacing(2, file("images.tar"))
+	must(step(2, "image export", app+":cached", file("cached.tar")))
+	must(step(2, "image import", file("cached.tar")))
 
 	must(process.Poll(w.ctx, func(context.Context) error { // the catalog takes a moment to drop the old server
-		return crane(agentHost, "copy", source+"new", local+":crane")
+		return push(agentHost, "new", "crane")
 	}))
 	must(docker.Pull(w.ctx, "app:new"))
 	_, err = docker.CLI(w.ctx, "tag", "app:new", local+":docker")
 	must(err)
 	_, err = docker.CLI(w.ctx, "push", local+":docker")
 	must(err)
-	must(p2pctl(newHost, "image", "rm", app+":same"))
-	must(crane(agentHost, "copy", source+"same", local+":same"))
+	must(step(3, "image rm", app+"@"+digests["same"]))
+	must(push(agentHost, "same", "same"))
 
-	// The two replaced images and the untagged image are still lost.
-	export := []string{"image", "export", "--hosted", "--file", file("images.tar")}
+	// The two replaced images, the untagged image and the later import are still lost.
 	backup, err := os.ReadFile(file("images.tar"))
 	must(err)
-	for range 3 {
-		err := p2pctl(newHost, export...)
-		lost := regexp.MustCompile(app + `@sha256:[0-9a-f]{64}`).FindString(fmt.Sprint(err))
+	for range 4 {
+		err := step(4, "image export", file("images.tar"))
+		lost := regexp.MustCompile(`\S+@sha256:[0-9a-f]{64}`).FindString(fmt.Sprint(err))
 		if lost == "" {
 			t.Fatalf("export with a lost image = %v; want an error that contains the image's name", err)
 		}
 		if now, _ := os.ReadFile(file("images.tar")); !bytes.Equal(now, backup) {
 			t.Fatal("the failed export changed the existing backup")
 		}
-		must(p2pctl(newHost, "image", "rm", lost))
+		must(step(4, "image rm", lost))
 	}
-	must(p2pctl(newHost, export...))
+	must(step(4, "image export", file("images.tar")))
+	importReplacing(4, file("images.tar"))
 
+	must(step(5, "image prune"))
+
+	must(crane(agentHost, "validate", "--remote", "127.0.0.1:5000/library/lost:1")) // from the upstream
 	agent.Kill()
-	for _, tag := range tags[:5] {
-		must(crane(newHost, "validate", "--remote", local+":"+tag))
+	for ref, name := range map[string]string{
+		local + ":backup":                "backup",
+		local + ":moved":                 "backup",
+		local + ":cached":                "cached",
+		local + ":crane":                 "new",
+		local + ":docker":                "new",
+		local + ":same":                  "same",
+		local + ":rolled-back":           "good-1",
+		local + ":rolled-back-later":     "good-2",
+		"127.0.0.1:5000/library/saved:1": "saved",
+	} {
+		must(crane(newHost, "validate", "--remote", ref))
+		got, err := newHost.Run(w.ctx, netfarm.Spec{Args: []string{w.programs.crane, "digest", ref}})
+		must(err)
+		if !strings.Contains(got, digests[name]) {
+			t.Errorf("%s resolves to %s; want %s (%s)", ref, got, digests[name], name)
+		}
 	}
 }
