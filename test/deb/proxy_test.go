@@ -208,6 +208,7 @@ func TestProxyLifecycle(t *testing.T) {
 	f := newProxyFarm(t, docker29, docker26)
 	f.join(mockHubConfig)
 	f.hosts[0].mustPrint("docker info", "Server Version: 29", "io.containerd.snapshotter.v1")
+	f.each("echo 127.0.0.1 localhost >>/etc/hosts")
 	guide := docpage.Read(t, "../../docs/hosted.md")
 
 	runSteps(t, f.hosts, []step{

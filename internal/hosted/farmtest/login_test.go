@@ -145,7 +145,8 @@ func TestLoginUploadAcceptsRepeatedNamespace(t *testing.T) {
 				{digest + digest + "&ns=farm.internal", http.StatusCreated},
 			} {
 				path := started.Header.Get("Location") + c.query
-				if r := n.Send(t.Context(), http.MethodPut, path, strings.NewReader(blob), alice...); r.Status != c.want {
+				r := n.Send(t.Context(), http.MethodPut, path, strings.NewReader(blob), alice...)
+				if r.Status != c.want {
 					t.Errorf("PUT %s = %d %s; want %d", path, r.Status, r.Body, c.want)
 				}
 			}
