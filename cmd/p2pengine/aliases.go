@@ -4,6 +4,9 @@ import (
 	"context"
 	"fmt"
 	"log/slog"
+	"path"
+	"slices"
+	"strings"
 	"time"
 
 	"github.com/distribution/reference"
@@ -30,6 +33,9 @@ type tagList struct {
 
 // refresh lists the engine's tags if there are pins, and the pins have changed or listInterval has passed. If that
 // fails, it keeps the previous names: a single corrupt image makes Podman's list fail, which must not stop other work.
+//
+// It also keeps the names that may refer to a pin. Docker may list such a name only while a container uses it (see
+// docker.listTags), but a rollback must move the tag even after that container has crashed.
 func (l *tagList) refresh(ctx context.Context, engine driver, orders p2pengineapi.Orders, log *slog.Logger) {
 	if len(orders.Pins) == 0 {
 		*l = tagList{names: l.names}
@@ -52,13 +58,22 @@ func (l *tagList) refresh(ctx context.Context, engine driver, orders p2pengineap
 
 	names, err := engine.listTags(ctx, orders.Pins)
 	if err == nil {
-		l.names = names
+		l.names = slices.DeleteFunc(l.names, func(name string) bool { return !mayBePinned(name, orders.Pins) })
 	} else if !l.failed {
 		log.Warn("cannot list the engine's images; some tags may not follow their pins", slog.Any("error", err))
 	}
+
+	l.names = slices.Compact(slices.Sorted(slices.Values(append(l.names, names...))))
 	l.failed = err != nil
 	l.pins = pins
 	l.listedAt = time.Now()
+}
+
+// mayBePinned reports whether name ends like a pinned tag, as all of that tag's aliases do.
+func mayBePinned(name string, pins []oci.Image) bool {
+	return slices.ContainsFunc(pins, func(pin oci.Image) bool {
+		return strings.HasSuffix(name, "/"+path.Base(pin.Repository.Path)+":"+pin.Tag)
+	})
 }
 
 // A tagName is one of the names that the engine may have for a tag in the farm.

@@ -192,6 +192,23 @@ func TestAliasIsNotRecreated(t *testing.T) {
 	})
 }
 
+// Docker 26 may list an alias only while a container uses it. A rollback must move it even if that container crashed.
+func TestAliasMovesAfterEngineHidesIt(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		good, faulty := webImage("1"), webImage("2")
+		h := startHost(t, good, faulty)
+		h.setTag(hubAlias, good)
+		h.setOrders(pin(faulty))
+
+		h.locked(func() { h.hidden = hubAlias })
+		h.advance(2 * listInterval)
+		h.setOrders(pin(good))
+		if h.images[hubAlias] != good {
+			t.Errorf("alias = %v after the rollback; want %v", h.images[hubAlias], good)
+		}
+	})
+}
+
 func TestAliasesAreListedWhenPinsChangeAndEveryMinute(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		first, second := webImage("1"), webImage("2")
@@ -294,11 +311,10 @@ func TestReportCountsContainersOfAliases(t *testing.T) {
 func TestDockerListsTagsOfRunningContainers(t *testing.T) {
 	responses := map[string]string{
 		"/images/json":       `[{"RepoTags": ["localhost:5000/listed:1"]}]`,
-		"/containers/json":   `[{"Id": "a"}, {"Id": "b"}, {"Id": "c"}, {"Id": "d"}]`,
+		"/containers/json":   `[{"Id": "a"}, {"Id": "b"}, {"Id": "c"}]`,
 		"/containers/a/json": `{"Config": {"Image": "farm.internal:5000/team/web:stable"}}`,
 		"/containers/b/json": `{"Config": {"Image": "farm.internal:5000/team/web"}}`,
-		"/containers/c/json": `{"Config": {"Image": "localhost:5000/listed:1"}}`,
-		"/containers/d/json": `{"Config": {"Image": "` + strings.Repeat("a", 64) + `"}}`,
+		"/containers/c/json": `{"Config": {"Image": "` + strings.Repeat("a", 64) + `"}}`,
 	}
 	d := docker{dockerAPI: serveDockerAPI(t, func(w http.ResponseWriter, r *http.Request) {
 		_, _ = io.WriteString(w, responses[r.URL.Path])
@@ -306,9 +322,14 @@ func TestDockerListsTagsOfRunningContainers(t *testing.T) {
 
 	got, err := d.listTags(t.Context(), nil)
 	want := []string{
-		"farm.internal:5000/team/web:latest", "farm.internal:5000/team/web:stable", "localhost:5000/listed:1",
+		"localhost:5000/listed:1", "farm.internal:5000/team/web:stable", "farm.internal:5000/team/web:latest",
 	}
 	if err != nil || !slices.Equal(got, want) {
 		t.Errorf("listTags = %q, %v; want %q", got, err, want)
+	}
+
+	responses["/containers/json"] = "invalid"
+	if got, err := d.listTags(t.Context(), nil); err == nil || !slices.Equal(got, want[:1]) {
+		t.Errorf("listTags without a container list = %q, %v; want %q and an error", got, err, want[:1])
 	}
 }

@@ -98,17 +98,12 @@ func (d *docker) listTags(ctx context.Context, pins []oci.Image) ([]string, erro
 	}
 
 	running, err := d.containers(ctx)
-	if err != nil {
-		return nil, err
-	}
 	for _, c := range running {
 		if name, err := reference.ParseNormalizedNamed(c.imageName); err == nil {
 			tags = append(tags, reference.FamiliarString(reference.TagNameOnly(name)))
 		}
 	}
-
-	slices.Sort(tags)
-	return slices.Compact(tags), nil
+	return tags, err
 }
 
 // aliasPatterns returns a set of path.Match patterns that match all aliases of the pins. An alias consists of an

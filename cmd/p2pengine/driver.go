@@ -27,7 +27,8 @@ type driver interface {
 	names(s setup, repo oci.Repository) []string
 	// inspect looks up an image by name or ID. If the image is not found, the result has an empty ID.
 	inspect(ctx context.Context, name string) (image, error)
-	// listTags returns the names of the engine's tags. It may omit names that cannot refer to any of the pins.
+	// listTags returns the names of the engine's tags. It may omit names that cannot refer to any of the pins,
+	// and may repeat names. After an error, it returns the names that it has found.
 	listTags(ctx context.Context, pins []oci.Image) ([]string, error)
 	containers(ctx context.Context) ([]container, error)
 	// pull makes the engine pull an image from the node, and blocks until the image is unpacked.

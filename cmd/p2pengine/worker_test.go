@@ -52,6 +52,7 @@ type host struct {
 	running []container
 	lists   int                         // number of calls to listTags
 	onList  func(context.Context) error // may be nil
+	hidden  string                      // a name that listTags omits
 }
 
 // startHost runs a worker for the duration of the test. The engine initially contains the given images.
@@ -149,7 +150,7 @@ func (h *host) listTags(ctx context.Context, _ []oci.Image) (names []string, _ e
 	var onList func(context.Context) error
 	h.locked(func() {
 		h.lists++
-		names = slices.Collect(maps.Keys(h.images))
+		names = slices.DeleteFunc(slices.Collect(maps.Keys(h.images)), func(n string) bool { return n == h.hidden })
 		onList = h.onList
 	})
 

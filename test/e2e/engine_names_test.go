@@ -240,3 +240,43 @@ func (f namesFarm) checkMislabelledImage() {
 	image.Digest = index.Digest
 	f.wantStarts(image, name)
 }
+
+// Docker 26 with the containerd store does not list an image whose base layer it has in another compression. Such a tag
+// must follow a deployment, and also a rollback after its container has crashed (P7).
+func TestEngineMovesTagThatDocker26Hides(t *testing.T) {
+	systemtest.OnlyLong(t, "the tests of p2pengine cover hidden tags")
+	t.Parallel()
+	w := newWorld(t, docker26+"/dockerd")
+	w.names["farm.internal"] = netip.MustParseAddr("127.0.0.1")
+	containerdStore := maps.Clone(dockerMirror)
+	containerdStore["features"] = map[string]bool{"containerd-snapshotter": true}
+	f := namesFarm{engineFarm: newEngineFarm(t, w, []string{hubUpstream}, dockerHost(docker26, containerdStore))}
+	h := f.hosts[0]
+
+	program := systemtest.Program(t, "./test/kube/testdata/pause")
+	base, err := images.Build(f.ctx, filepath.Join(f.farm.Dir(), "images"),
+		images.Spec{Compression: images.Gzip, Layers: []images.Layer{{Files: []string{program}}}})
+	f.must(err)
+	f.push("farm.internal/base:1", base)
+	f.must(h.pullImage("farm.internal:5000/base:1"))
+
+	const name, alias = "farm.internal/web:stable", "farm.internal:5000/web:stable"
+	good, faulty := f.newVersion(1), f.newVersion(2)
+	f.push(name, good)
+	f.push("farm.internal/web:2", faulty)
+	f.runOnLeader("pin", name+"@"+good.Digest.String())
+	f.must(h.pullImage(alias))
+	f.wantStarts(good, alias)
+	if list, err := h.listImages(); err != nil || strings.Contains(list, "/web") {
+		t.Fatalf("docker images = %q, %v; want it to omit %s", list, err, alias)
+	}
+
+	f.runOnLeader("warm", name+"@"+faulty.Digest.String(), "--engine", "--pin", "--wait", "100%")
+	f.wantStarts(faulty, alias)
+
+	if _, err := h.replace("missing"); err == nil { // removes the container, and starts none
+		t.Fatal("starting a missing image succeeded; want an error")
+	}
+	f.runOnLeader("rollback", name)
+	f.wantStarts(good, alias)
+}
