@@ -136,7 +136,7 @@ func (l *loader) checkEngineAddress() {
 
 	ip := first.Addr().Unmap()
 	isLocal := ip.IsLoopback() || ip.IsUnspecified()
-	hasTLS := n.RegistryTLS.Mode == node.TLSFiles || n.RegistryTLS.Mode == node.TLSFarm
+	hasTLS := n.RegistryTLS.Mode != node.TLSOff // without a mode, checkTLS advises enabling TLS
 	hasWildcard := slices.ContainsFunc(n.Registry.Listen, func(text string) bool {
 		a, err := netip.ParseAddrPort(text)
 		return err == nil && a.Addr().Unmap().IsUnspecified() && a.Port() == first.Port()

@@ -103,6 +103,7 @@ func TestLoadRequiresPlainLoopbackAddressFirst(t *testing.T) {
 		{"[::1]:5000,0.0.0.0:5000", "off", true},
 		{"0.0.0.0:5000", "off", true},
 		{"[::]:5000", "off", true},
+		{"0.0.0.0:5000", "", false},
 		{"0.0.0.0:5000", "farm", false},
 		{"[::]:5000", "farm", false},
 		{"10.0.0.5:5000", "off", false},
@@ -110,10 +111,12 @@ func TestLoadRequiresPlainLoopbackAddressFirst(t *testing.T) {
 		{"0.0.0.0:5443,127.0.0.1:5000", "farm", false},
 		{"[::1]:5000,0.0.0.0:5000", "farm", false},
 	} {
-		_, err := config.Load(config.Sources{
-			File:    file(t, "registry: {tls: {mode: "+c.mode+"}}"),
-			Environ: []string{"P2PD_REGISTRY_LISTEN=" + c.listen},
-		})
+		environ := []string{"P2PD_REGISTRY_LISTEN=" + c.listen}
+		if c.mode != "" {
+			environ = append(environ, "P2PD_REGISTRY_TLS_MODE="+c.mode)
+		}
+
+		_, err := config.Load(config.Sources{File: file(t, "name: a"), Environ: environ})
 		hasAdvice := err != nil && strings.Contains(err.Error(), `["127.0.0.1:5000", "0.0.0.0:5443"]`)
 		if (err == nil) != c.valid || hasAdvice == c.valid {
 			t.Errorf("Load with %s and TLS mode %s = %v; want valid: %t", c.listen, c.mode, err, c.valid)
