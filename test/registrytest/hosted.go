@@ -290,8 +290,12 @@ func (f HostedLists) Tags(
 }
 
 func (f HostedLists) Referrers(
-	_ context.Context, repo oci.Repository, d oci.Digest, artifactType string,
+	ctx context.Context, repo oci.Repository, d oci.Digest, artifactType string,
 ) (found []hosted.Referrer, err error) {
+	if err := f.begin(ctx); err != nil {
+		return nil, err
+	}
+
 	err = f.withRepo(repo, false, func(h *HostedRepo) error {
 		for _, m := range h.manifests {
 			r := m.Referrer()

@@ -56,6 +56,15 @@ func TestNoQuorumReturns503WithRetryAfter(t *testing.T) {
 	p.Blob([]byte("data"))
 }
 
+// Docker gets an empty list of referrers without a quorum, but no other failure may hide an image's signatures.
+func TestReferrersFailureIsReportedToDocker(t *testing.T) {
+	p, f := registrytest.NewPusher(t)
+	f.Fault = func(context.Context) error { return errors.New("corrupt record") }
+
+	p.Want(500, "GET", "/referrers/"+registrytest.UnknownDigest, nil,
+		"User-Agent", "docker/29.8.1 containerd-client/2.2.0")
+}
+
 func TestUploadDiscardedAfterExceedingLimit(t *testing.T) {
 	f := registrytest.NewHosted(t, func(c *blobstore.Config) { c.MaxHosted = 5 << 20 })
 	p := registrytest.Pusher{

@@ -231,3 +231,23 @@ func TestRecorderTracksPullWithCachedManifest(t *testing.T) {
 		}
 	})
 }
+
+// A push also sends HEAD requests for a hosted repository, so they do not indicate that the host has an engine.
+func TestLastRequestIgnoresOnlyHostedHead(t *testing.T) {
+	for _, c := range []struct{ hosted, head, counts bool }{
+		{hosted: false, head: true, counts: true},
+		{hosted: true, head: false, counts: true},
+		{hosted: true, head: true, counts: false},
+	} {
+		withHost(t, func(t *testing.T, h *host) {
+			q := request(":v1")
+			q.Hosted = c.hosted
+			q.Head = c.head
+
+			h.Manifest(q, manifest("m"))
+			if got := h.LastRequest(); got.IsZero() == c.counts {
+				t.Errorf("LastRequest = %v after a request with %+v", got, c)
+			}
+		})
+	}
+}
