@@ -27,7 +27,8 @@ func TestDockerHostsShareOneUpstreamDownload(t *testing.T) {
 	quay := w.upstream(t, "quay", hub.Config{AuthOff: true, NoRedirect: true}, netfarm.OneName("quay.io"))
 	hosts := w.hosts(t, "h", 4)
 	docker := w.dockerds(t, hosts)
-	w.nodes(t, hosts, "upstreams: {quay.io: {}}\n")
+	// On a busy machine, the pulls can start more than the default tag_ttl apart, and then each resolves the tag again.
+	w.nodes(t, hosts, "upstreams: {docker.io: {tag_ttl: 1h}, quay.io: {}}\n")
 
 	t.Run("Docker schema 2 image", func(t *testing.T) {
 		image := w.image(t, w.hub, "library/app", "1", images.Spec{
