@@ -403,7 +403,10 @@ func (m *model) serverReplaced() {
 }
 
 // isProtected reports whether the hosts certainly protect v from eviction.
-func (m *model) isProtected(v *version) bool { return v.warm || v == m.pinned || m.isOnlyKept(v) }
+func (m *model) isProtected(v *version) bool {
+	hasKeepJob := m.isOnlyKept(v) && !m.mayLackJob
+	return v.warm || v == m.pinned || hasKeepJob
+}
 
 // isOnlyKept reports whether v is the only version to which the keep rule may point.
 func (m *model) isOnlyKept(v *version) bool {

@@ -46,6 +46,7 @@ func TestModelStories(t *testing.T) {
 			"team/pinned: private; push; pin; delete; unpin; public; pull; pull v1; outage; pull host4; uplink",
 			"team/blocked: push; keep; push; pull; revert v1; block v2; wait; outage; pull; uplink",
 			"team/followed: push; pull; push; keep; private; pull; revert v1; wait; outage; pull; uplink",
+			"team/released: push; pull; push; keep; block v2; outage; rm v1; pull v2 host4; uplink",
 		},
 		"layers become public again": {
 			"team/warmed: push; pull; push; pull; outage; rm v1; uplink; warm; outage; pull served host4; uplink",
