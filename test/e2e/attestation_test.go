@@ -4,14 +4,18 @@ package e2e
 
 import (
 	"context"
+	"fmt"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"testing"
 
+	"github.com/pullonce/pullonce/internal/admin/adminapi"
 	"github.com/pullonce/pullonce/test/hub"
 	"github.com/pullonce/pullonce/test/images"
 	"github.com/pullonce/pullonce/test/netfarm"
+	"github.com/pullonce/pullonce/test/process"
 	"github.com/pullonce/pullonce/test/systemtest"
 )
 
@@ -155,6 +159,18 @@ func TestOutageDocker29PullsHostedWithoutQuorum(t *testing.T) {
 	}
 	first, second := push("first", 4420), push("second", 4421)
 	names := map[string]*images.Image{repo + ":first": first, repo + "@" + second.Digest.String(): second}
+
+	// The survivor resolves the tag from its own replica, which a new server receives a few seconds after it joins.
+	admin, err := hosts[0].Admin()
+	must(t, err)
+	must(t, process.Poll(w.ctx, func(ctx context.Context) error {
+		s, err := admin.CatalogStatus(ctx, 0)
+		isBehind := func(v adminapi.Voter) bool { return v.LagEntries != 0 }
+		if err == nil && (len(s.Voters) < len(hosts) || slices.ContainsFunc(s.Voters, isBehind)) {
+			err = fmt.Errorf("voters = %+v; want %d without lag", s.Voters, len(hosts))
+		}
+		return err
+	}))
 
 	nodes[0].Kill()
 	nodes[1].Kill()
