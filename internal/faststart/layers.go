@@ -158,11 +158,12 @@ func (s *Sender) authorizeLayer(ctx context.Context, repo oci.Repository, d oci.
 func (s *Sender) parsePulled(image string) (oci.Image, error) {
 	address, rest, _ := strings.Cut(image, "/")
 	host, port, _ := net.SplitHostPort(address)
+	plainAddress := net.JoinHostPort(host, strings.TrimPrefix(port, "0")) // without a grant name's leading zero
 
 	switch {
 	case s.naming.IsListener(address):
 		image = rest
-	case p2pengineapi.IsGrantAddress(address) && s.naming.IsListener(net.JoinHostPort(host, port[1:])):
+	case p2pengineapi.IsGrantAddress(address) && s.naming.IsListener(plainAddress):
 		image = p2pengineapi.GrantPath(rest)
 	case host == s.deps.Names.HostedPrefix && s.naming.IsListener("localhost:"+port):
 		image = host + "/" + rest

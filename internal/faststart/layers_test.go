@@ -50,6 +50,7 @@ func TestParsePulledTrustsOnlyOwnListeners(t *testing.T) {
 		{"0.0.0.0:5000", "127.0.0.1:05000/docker.io", hub},
 		{"127.0.0.1:5000", "127.0.0.2:05000/docker.io", rejected},
 		{"127.0.0.1:5000", "127.0.0.1:05001/docker.io", rejected},
+		{"[::1]:5000", "[::1%]]:05000/docker.io", rejected}, // valid for netip, but not for net.SplitHostPort
 
 		// An upstream on a loopback address.
 		{"127.0.0.1:5000", "127.0.0.3:5000", "127.0.0.3:5000/team/web"},
@@ -58,8 +59,8 @@ func TestParsePulledTrustsOnlyOwnListeners(t *testing.T) {
 		name := c.registry + "/team/web:1"
 		got, err := NewSender(Deps{Names: names, Listen: []string{c.listen}}).parsePulled(name)
 		if c.want == rejected {
-			if !errors.Is(err, oci.ErrNameUnknown) {
-				t.Errorf("listening on %s, parsePulled(%s) = %v, %v; want ErrNameUnknown", c.listen, name, got, err)
+			if !errors.Is(err, oci.ErrNameUnknown) && !errors.Is(err, oci.ErrNameInvalid) {
+				t.Errorf("listening on %s, parsePulled(%s) = %v, %v; want a name error", c.listen, name, got, err)
 			}
 		} else if err != nil || got.Repository.String() != c.want {
 			t.Errorf("listening on %s, parsePulled(%s) = %v, %v; want %s", c.listen, name, got, err, c.want)
