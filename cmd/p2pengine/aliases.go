@@ -4,9 +4,7 @@ import (
 	"context"
 	"fmt"
 	"log/slog"
-	"path"
 	"slices"
-	"strings"
 	"time"
 
 	"github.com/distribution/reference"
@@ -36,7 +34,7 @@ type tagList struct {
 //
 // It also keeps the names that may refer to a pin. Docker may list such a name only while a container uses it (see
 // docker.listTags), but a rollback must move the tag even after that container has crashed.
-func (l *tagList) refresh(ctx context.Context, engine driver, orders p2pengineapi.Orders, log *slog.Logger) {
+func (l *tagList) refresh(ctx context.Context, engine driver, s setup, orders p2pengineapi.Orders, log *slog.Logger) {
 	if len(orders.Pins) == 0 {
 		*l = tagList{names: l.names}
 		return
@@ -58,7 +56,7 @@ func (l *tagList) refresh(ctx context.Context, engine driver, orders p2pengineap
 
 	names, err := engine.listTags(ctx, orders.Pins)
 	if err == nil {
-		l.names = slices.DeleteFunc(l.names, func(name string) bool { return !mayBePinned(name, orders.Pins) })
+		l.names = slices.DeleteFunc(l.names, func(name string) bool { return !s.isPinned(name, orders.Pins) })
 	} else if !l.failed {
 		log.Warn("cannot list the engine's images; some tags may not follow their pins", slog.Any("error", err))
 	}
@@ -69,11 +67,10 @@ func (l *tagList) refresh(ctx context.Context, engine driver, orders p2pengineap
 	l.listedAt = time.Now()
 }
 
-// mayBePinned reports whether name ends like a pinned tag, as all of that tag's aliases do.
-func mayBePinned(name string, pins []oci.Image) bool {
-	return slices.ContainsFunc(pins, func(pin oci.Image) bool {
-		return strings.HasSuffix(name, "/"+path.Base(pin.Repository.Path)+":"+pin.Tag)
-	})
+// isPinned reports whether the engine's tag name may refer to one of the pins.
+func (s setup) isPinned(name string, pins []oci.Image) bool {
+	aliases := s.aliases([]string{name})
+	return slices.ContainsFunc(pins, func(pin oci.Image) bool { return len(aliases[pin.ByTag()]) > 0 })
 }
 
 // A tagName is one of the names that the engine may have for a tag in the farm.

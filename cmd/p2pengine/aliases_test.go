@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"io"
+	"log/slog"
 	"maps"
 	"net/http"
 	"path"
@@ -207,6 +208,20 @@ func TestAliasMovesAfterEngineHidesIt(t *testing.T) {
 			t.Errorf("alias = %v after the rollback; want %v", h.images[hubAlias], good)
 		}
 	})
+}
+
+// A build host can create and delete any number of tags that resemble a pinned tag.
+func TestTagListForgetsTagsThatAreNotPinned(t *testing.T) {
+	pinned := webImage("1")
+	pinned.Tag = "stable"
+	orders := p2pengineapi.Orders{Pins: []oci.Image{pinned}}
+	s := setup{naming: naming(oci.DockerHub, "127.0.0.1:5000")}
+	l := tagList{names: []string{hubAlias, "127.0.0.1:5000/team/web:1", "other.example/review-1/web:stable"}}
+
+	l.refresh(t.Context(), &host{}, s, orders, slog.New(slog.DiscardHandler))
+	if want := []string{hubAlias}; !slices.Equal(l.names, want) {
+		t.Errorf("names after an empty list = %q; want %q", l.names, want)
+	}
 }
 
 func TestAliasesAreListedWhenPinsChangeAndEveryMinute(t *testing.T) {

@@ -165,7 +165,7 @@ func (w *worker) reconcile(ctx context.Context) (p2pengineapi.Report, error) {
 	}
 
 	w.setup.naming = w.orders.Naming
-	w.tags.refresh(ctx, w.engine, w.orders, w.log)
+	w.tags.refresh(ctx, w.engine, w.setup, w.orders, w.log)
 
 	s := store{w.engine, w.setup, w.setup.aliases(w.tags.names)}
 	report := p2pengineapi.Report{NoMirror: w.setup.noMirror, Images: map[oci.Image]p2pengineapi.ImageState{}}
