@@ -76,6 +76,13 @@ func (o *Operator) Import(ctx context.Context, options imageapi.Import, r io.Rea
 	out.Replaced = replaced
 	out.Failed = failed
 	out.Truncated = len(listed) < len(names)
+
+	// Clients recognize a rolled-back tag by its pin, so include the pins of replaced tags that are not listed.
+	withPins := withNames(listed)
+	for _, tag := range replaced {
+		withPins = append(withPins, imageapi.Image{Name: tag.Name})
+	}
+	out.Pins = o.describe(withPins...).Pins
 	return out, nil
 }
 

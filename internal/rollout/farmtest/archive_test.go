@@ -335,6 +335,32 @@ func TestImportNeedsReplaceForRolledBackTag(t *testing.T) {
 	})
 }
 
+// p2pctl recognizes a rolled-back tag by its pin, so the result must include that pin even if it omits the image.
+func TestImportReportsPinsOfUnlistedImages(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.RolloutFarm(t, 1)
+		app := testfarm.HostedAt(t, f.Nodes[0], "team/app")
+		stable := app.Name + ":stable"
+		older := testfarm.RandomImage(t, 9177, "amd64")
+		layout := testfarm.LayoutOf(t, older, stable)
+		testfarm.ImportInto(t, f, layout.Tar(t), imageapi.Import{})
+		app.PushSmallImage(9178, "stable")
+		pinAt(t, f, stable, older.Digest)
+
+		var entries []v1.Descriptor
+		for i := range imageapi.MaxListed {
+			entries = append(entries, testfarm.NamedAs(older, fmt.Sprint("farm.internal/other:", i)))
+		}
+		archive := layout.WithIndex(t, append(entries, testfarm.NamedAs(older, stable))...).Tar(t)
+
+		r := testfarm.ImportInto(t, f, archive, imageapi.Import{Replace: true})
+		if !r.Truncated || len(r.Replaced) != 1 || len(r.Pins) != 1 || r.Pins[0].Name != r.Replaced[0].Name {
+			t.Errorf("import replaced %v with pins %v, truncated: %t; want %s in both lists, truncated",
+				r.Replaced, r.Pins, r.Truncated, stable)
+		}
+	})
+}
+
 func TestImportRejectsInvalidArchive(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.RolloutFarm(t, 1)
