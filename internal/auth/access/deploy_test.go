@@ -126,12 +126,13 @@ func TestAccessConfigRejectsUnenforceableRules(t *testing.T) {
 	for rule, want := range map[string]string{
 		"{match: docker.io/team/*, who: ci, allow: [read, deploy]}": "only the deploy permission can be granted " +
 			"outside farm.internal/",
-		"{match: team/*, who: ci, allow: deploy}":             "as in farm.internal/team/*",
-		"{match: team/*, who: ci, allow: read}":               "as in farm.internal/team/*",
-		"{match: farm.internal, who: ci, allow: read}":        "begin with the registry",
-		"{match: farm.example/team/*, who: [], allow: []}":    "only the deploy permission",
-		"{match: docker.io, who: ci, allow: deploy}":          "begin with the registry",
-		"{match: docker.io/*, who: anonymous, allow: deploy}": "cannot be granted to anonymous",
+		"{match: team/*, who: ci, allow: deploy}":                    "as in farm.internal/team/*",
+		"{match: team/*, who: ci, allow: read}":                      "as in farm.internal/team/*",
+		"{match: farm.internal, who: ci, allow: read}":               "begin with the registry",
+		"{match: 'farm.internal:5000/team/*', who: ci, allow: read}": "omit the port",
+		"{match: farm.example/team/*, who: [], allow: []}":           "only the deploy permission",
+		"{match: docker.io, who: ci, allow: deploy}":                 "begin with the registry",
+		"{match: docker.io/*, who: anonymous, allow: deploy}":        "cannot be granted to anonymous",
 	} {
 		err := access.CheckPermissions("farm.internal", []byte("rules: ["+rule+"]"))
 		if err == nil || !strings.Contains(err.Error(), want) {

@@ -109,6 +109,9 @@ func (r *permissions) add(prefix string, rule Rule) error {
 		return nil // deploy-only rules do not restrict repository access
 	}
 
+	if strings.HasPrefix(registry, prefix+":") {
+		return fmt.Errorf("omit the port from the `match` pattern, as in %s/%s", prefix, path)
+	}
 	if isUpstream {
 		return fmt.Errorf("only the deploy permission can be granted outside %s/: "+
 			"upstream registries control access to their own images", prefix)
