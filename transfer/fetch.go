@@ -165,6 +165,10 @@ func (s *blobSwarm) fetchLocally(ctx context.Context, a search.Attempt) error {
 		QueryAll:  s.demand.IsHosted(),
 		Avoid:     slices.Concat(s.blocklist.nodesFor(s.digest), a.Stalled),
 	})
+	if moved, ok := errors.AsType[*search.MovedError](err); ok {
+		// The node has the blob or is fetching it, so any earlier report that it cannot fetch the blob is out of date.
+		s.blocklist.unable.Remove(blobNode{s.digest, moved.Node})
+	}
 	if err != nil {
 		return err
 	}

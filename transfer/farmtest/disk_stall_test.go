@@ -55,6 +55,35 @@ func TestBusyDisksCauseNoExtraDownloads(t *testing.T) {
 	}
 }
 
+// When all disks stall, a node can report that it cannot fetch a blob and still download it. The node that received the
+// report must use that copy instead of downloading another (P1).
+func TestNodeThatReportedStalledDiskStillSuppliesBlob(t *testing.T) {
+	for name, delay := range map[string]time.Duration{"downloading": time.Second, "finished": 5 * time.Second} {
+		t.Run(name, func(t *testing.T) {
+			testfarm.Test(t, func(t *testing.T) {
+				const size = 2 * mib
+				f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 1})
+				successor, stalled := f.Nodes[0], f.Nodes[1]
+				d := testfarm.PutOwnedBy(t, f, stalled, 1, size)
+				testfarm.SlowDown(f, d, mib/2)
+				wait := testfarm.StartPulls(t, testfarm.BlobPull(t, d), stalled)
+				time.Sleep(delay)
+
+				// Send the report directly, because real stalls rarely produce this order of events.
+				report := registration(stalled, d)
+				report.Lost = []string{stalled.ID()}
+				awaitList(t, register(t.Context(), t, successor.DialAs(stalled.Steal()), report))
+
+				testfarm.PullAt(t, testfarm.AppRepo, d, successor)
+				wait()
+				if got := testfarm.UpstreamBytes(f, d); got != size {
+					t.Errorf("upstream sent %d bytes of the blob; want %d", got, size)
+				}
+			})
+		})
+	}
+}
+
 // A hung disk causes only a limited delay, both locally and on other hosts. Response headers must arrive before
 // containerd's 30-second timeout (P3).
 func TestHungDiskDelaysPullsForLimitedTime(t *testing.T) {
