@@ -212,7 +212,8 @@ tool() {
 	if [ ! -e "$dir.complete" ]; then
 		[ ! -L "$link" ] || rm "$link"
 	elif [ "$(readlink "$link")" != "$dir" ]; then
-		mkdir -p .cache/tools && rm -rf "$link" && ln -s "$dir" "$link"
+		# Without -n, a concurrent run that has just created the link would make ln add a link inside $dir.
+		mkdir -p .cache/tools && rm -rf "$link" && ln -sfn "$dir" "$link"
 	fi
 }
 
