@@ -59,8 +59,12 @@ func TestEvictRemovesLRUBlobsUntilLowWatermark(t *testing.T) {
 			t.Errorf("store has %d blobs before reaching the eviction threshold; want all 9", got)
 		}
 
+		// Pause eviction during the write. A new blob briefly counts as both reserved and stored, so a concurrent pass
+		// could evict one more blob.
+		stop()
 		all = append(all, blobstoretest.Data(9, mebi))
 		blobstoretest.Commit(t, s, all[9])
+		stop = runStore(t, s)
 		time.Sleep(30 * time.Second)
 		stop()
 		if u := s.Usage(); u.Bytes > 8.5*mebi || u.Blobs != 8 {
