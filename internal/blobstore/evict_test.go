@@ -54,17 +54,15 @@ func TestEvictRemovesLRUBlobsUntilLowWatermark(t *testing.T) {
 		}
 
 		stop := runStore(t, s)
-		time.Sleep(30 * time.Second)
+		// Write the next blob between two eviction passes. A new blob briefly counts as both reserved and stored, so a
+		// concurrent pass could evict one more blob.
+		time.Sleep(35 * time.Second)
 		if got := s.Usage().Blobs; got != 9 {
 			t.Errorf("store has %d blobs before reaching the eviction threshold; want all 9", got)
 		}
 
-		// Pause eviction during the write. A new blob briefly counts as both reserved and stored, so a concurrent pass
-		// could evict one more blob.
-		stop()
 		all = append(all, blobstoretest.Data(9, mebi))
 		blobstoretest.Commit(t, s, all[9])
-		stop = runStore(t, s)
 		time.Sleep(30 * time.Second)
 		stop()
 		if u := s.Usage(); u.Bytes > 8.5*mebi || u.Blobs != 8 {
