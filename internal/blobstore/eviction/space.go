@@ -9,6 +9,10 @@
 // A new cached blob is accepted whenever the disk has room, even if the cache then temporarily exceeds its size limit.
 // Rejecting the blob would prevent the node from sharing it, so every host might have to download it separately.
 //
+// A blob briefly counts twice when it moves from a reservation to a pool, or from one pool to another. An eviction at
+// that moment can free up to the blob's size more than necessary. Releasing the old space first would be worse, because
+// a concurrent writer could reserve that space and overfill the disk.
+//
 // A Space is safe for concurrent use.
 package eviction
 
