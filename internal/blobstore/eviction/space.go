@@ -9,9 +9,9 @@
 // A new cached blob is accepted whenever the disk has room, even if the cache then temporarily exceeds its size limit.
 // Rejecting the blob would prevent the node from sharing it, so every host might have to download it separately.
 //
-// A blob briefly counts twice when it moves from a reservation to a pool, or from one pool to another. An eviction at
-// that moment can free up to the blob's size more than necessary. Releasing the old space first would be worse, because
-// a concurrent writer could reserve that space and overfill the disk.
+// A reservation is released only after a pool counts the new blob, so that another writer cannot claim the same space.
+// The blob is therefore briefly counted twice, as it is when it moves between pools, and a concurrent eviction may
+// delete more blobs than necessary.
 //
 // A Space is safe for concurrent use.
 package eviction
