@@ -31,7 +31,7 @@ var strictClients = flag.Bool("strict", false,
 	"in TestMaintenanceUnderLoad, replace the container engines with fast clients that never retry")
 
 const (
-	// baselineFile identifies the previous release, which is defined as the last commit that changed this file.
+	// baselineFile contains the tag or commit of the previous release.
 	baselineFile = "testdata/previous-release"
 
 	maintenanceTimeout = 45 * time.Minute // the test takes a few minutes on an idle machine
@@ -153,10 +153,11 @@ func newManagedFarm(t *testing.T, program string, nodes int) *managedFarm {
 // warning and returns the current p2pd.
 func buildPreviousRelease(t *testing.T) string {
 	t.Helper()
-	out, err := exec.CommandContext(t.Context(), "git", "log", "-1", "--format=%H", "--", baselineFile).Output()
-	commit := strings.TrimSpace(string(out))
-	if err != nil || commit == "" {
-		t.Logf("WARNING: MIXED RELEASES ARE NOT TESTED. git log found no commit for %s: %v", baselineFile, err)
+	baseline, err := os.ReadFile(baselineFile)
+	must(t, err)
+	commit := strings.TrimSpace(string(baseline))
+	if err := exec.CommandContext(t.Context(), "git", "cat-file", "-e", commit+"^{commit}").Run(); err != nil {
+		t.Logf("WARNING: MIXED RELEASES ARE NOT TESTED. git does not have the commit %s: %v", commit, err)
 		return build(t).p2pd
 	}
 
@@ -165,7 +166,7 @@ func buildPreviousRelease(t *testing.T) string {
 		CGO_ENABLED=0 go build -C "$2" -trimpath -buildvcs=false \
 			-ldflags '-s -w -X github.com/pullonce/pullonce/internal/support/version.release=previous' ./cmd/p2pd`
 	dir := t.TempDir()
-	out, err = exec.CommandContext(t.Context(), "sh", "-c", script, "sh", commit, dir).CombinedOutput()
+	out, err := exec.CommandContext(t.Context(), "sh", "-c", script, "sh", commit, dir).CombinedOutput()
 	if err != nil {
 		t.Fatalf("build the previous release: %v: %s", err, out)
 	}
