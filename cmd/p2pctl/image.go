@@ -241,9 +241,9 @@ func newRetag(a *app) *cobra.Command {
 				imageapi.Request{Images: []string{withDigest(args[0], args[1])}}, func(r imageapi.Result) string {
 					name := r.Images[0].Name
 					return fmt.Sprintf(
-						"%s is now %s\n%s\nRunning containers are not updated. Pull the image, then restart "+
+						"%s is now %s\n%s\nRunning containers are not updated. Pull the tag, then recreate "+
 							"the containers:\n%s",
-						name.ByTag(), name.Digest, pinLines(r.Pins), pullLines(r, "docker pull "))
+						name.ByTag(), name.Digest, pinLines(r.Pins), pullLine(r.Images[0], true))
 				})
 		}),
 	}

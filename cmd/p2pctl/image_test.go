@@ -27,3 +27,23 @@ func TestRemovedTextSuggestsRepeatByDigest(t *testing.T) {
 		}
 	}
 }
+
+// A printed command must move the tag that the containers use, or must not run as printed.
+func TestPullLineMovesTagOfContainers(t *testing.T) {
+	const local = "localhost:5000/"
+	for _, c := range []struct{ upstream, address, kind, want string }{
+		{"docker.io", "", imageapi.Cached, "docker pull docker.io/team/web:1\n"},
+		{
+			"ghcr.io", local, imageapi.Cached,
+			"docker pull localhost:5000/ghcr.io/team/web:1 && " +
+				"docker tag localhost:5000/ghcr.io/team/web:1 ghcr.io/team/web:1  # ",
+		},
+		{"farm.internal", local, imageapi.Hosted, "docker pull NAME:1  # "},
+	} {
+		name := oci.Image{Repository: oci.Repository{Upstream: c.upstream, Path: "team/web"}, Tag: "1"}
+		i := imageapi.Image{Name: name, Kind: c.kind, Pull: c.address + name.Repository.String() + "@sha256:4f2a"}
+		if got := pullLine(i, true); !strings.HasPrefix(got, "    "+c.want) {
+			t.Errorf("pullLine(%s) = %q; want it to start with %q", name, got, c.want)
+		}
+	}
+}

@@ -57,7 +57,7 @@ func withDigest(image, digest string) string {
 func (a *app) pinnedText(r imageapi.Result) string {
 	return pinLines(r.Pins) + missedPinLine(r) +
 		"\n" + pinLimits + "To always get this exact image, pull it by digest:\n" +
-		pullLines(r, "") + a.privateWarnings(r)
+		pullLines(r, false) + a.privateWarnings(r)
 }
 
 const pinLimits = "A pin applies only to pulls of the tag through Pullonce. " +
@@ -92,14 +92,39 @@ func untilText(pin imageapi.Pin) string {
 	return "until " + formatTime(pin.Until)
 }
 
-// pullLines lists the images in r by digest, one per indented line. Each line starts with command, such as "docker pull
-// ".
-func pullLines(r imageapi.Result, command string) string {
+// pullLines returns one indented command for each image in r. If moveTags is set, the commands update the engine's copy
+// of each pinned tag. Otherwise, they pull by digest.
+func pullLines(r imageapi.Result, moveTags bool) string {
 	var out strings.Builder
 	for _, i := range r.Images {
-		out.WriteString("    " + command + printable(i.Pull) + "\n")
+		isPinned := slices.ContainsFunc(r.Pins, func(pin imageapi.Pin) bool { return pin.Name == i.Name })
+		out.WriteString(pullLine(i, moveTags && isPinned))
 	}
 	return out.String()
+}
+
+// pullLine returns an indented command that pulls the image by tag or by digest.
+//
+// An engine stores each name of an image as a separate tag. The name of a hosted image depends on the host's engine,
+// settings and login, so the user must fill it in: a pull of another name could succeed and leave the containers on the
+// old version.
+func pullLine(i imageapi.Image, byTag bool) string {
+	repository, digest, _ := strings.Cut(i.Pull, "@")
+	version := "@" + digest
+	if byTag {
+		version = ":" + i.Name.Tag
+	}
+
+	command := "docker pull " + repository + version
+	switch name := i.Name.Repository; {
+	case i.Kind == imageapi.Hosted:
+		command = fmt.Sprintf("docker pull NAME%s  # the name that the host's containers use, such as %s:5000/%s or %s",
+			version, name.Upstream, name.Path, name)
+	case byTag && repository != name.String(): // Docker may bypass the pin if it pulls the upstream's own name
+		command += fmt.Sprintf(" && docker tag %s%s %s  # with Podman or containerd, pull the last name instead",
+			repository, version, i.Name.ByTag())
+	}
+	return "    " + printable(command) + "\n"
 }
 
 func newUnpin(a *app) *cobra.Command {

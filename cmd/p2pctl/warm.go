@@ -329,9 +329,12 @@ func warmedText(r imageapi.Result, inEngines bool) string {
 	out.WriteString(readyLine(r) + "\n" + pinLines(r.Pins) + "\n")
 
 	if inEngines {
-		return out.String() +
-			"Running containers are not updated. The engines on the ready hosts have unpacked the images:\n" +
-			pullLines(r, "")
+		out.WriteString(
+			"Running containers are not updated. The engines on the ready hosts have unpacked the images:\n")
+		for _, i := range r.Images {
+			out.WriteString("    " + printable(i.Pull) + "\n")
+		}
+		return out.String()
 	}
 
 	if len(r.Pins) > 0 {
@@ -342,15 +345,7 @@ func warmedText(r imageapi.Result, inEngines bool) string {
 	}
 
 	out.WriteString("The images are in Pullonce's cache, but not yet in the engines. On each host, run:\n")
-	for _, i := range r.Images {
-		isPinned := slices.ContainsFunc(r.Pins, func(pin imageapi.Pin) bool { return pin.Name == i.Name })
-		if repository, _, _ := strings.Cut(i.Pull, "@"); isPinned { // pull by tag to update the engine's tag
-			fmt.Fprintf(&out, "    docker pull %s:%s\n", printable(repository), i.Name.Tag)
-		} else {
-			fmt.Fprintf(&out, "    docker pull %s\n", printable(i.Pull))
-		}
-	}
-	return out.String()
+	return out.String() + pullLines(r, true)
 }
 
 func readyLine(r imageapi.Result) string {
