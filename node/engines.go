@@ -58,6 +58,15 @@ func (n *Node) addSurvey(s *adminapi.NodeStatus) {
 	}
 }
 
+// lacksEngine reports whether this node is known to have no container engine to serve. A node that cannot see its host
+// does not know. Requests are no evidence, because any client can send them, and a restart forgets them.
+func (n *Node) lacksEngine() bool {
+	if n.cfg.InPod {
+		return n.server // the agent's pod serves the host's engine
+	}
+	return n.cfg.HostFiles != nil && !engineconfig.HasEngine(n.cfg.HostFiles)
+}
+
 // lacksMirror reports whether this node is missing from the container engine's mirror configuration. The node does not
 // repair the configuration, because whatever overwrote it would do so again.
 func (n *Node) lacksMirror() bool {

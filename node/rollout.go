@@ -3,7 +3,6 @@ package node
 import (
 	"path/filepath"
 
-	"github.com/pullonce/pullonce/internal/engine/engineconfig"
 	"github.com/pullonce/pullonce/internal/rollout"
 	"github.com/pullonce/pullonce/internal/rollout/p2pengineapi"
 )
@@ -37,7 +36,7 @@ func (n *Node) attachRollout() {
 		Members:     n.gossip,
 		Transfers:   n.transfers,
 		Warmed:      n.unpacker.Expect,
-		HasClients:  n.hasClients,
+		LacksEngine: n.lacksEngine,
 		LacksMirror: n.lacksMirror,
 	}, n.log)
 	n.operator = rollout.NewOperator(n.rollout)
@@ -47,13 +46,4 @@ func (n *Node) attachRollout() {
 	n.rollout.Register(n.peerServer)
 	n.directory.onChange = append(n.directory.onChange, n.rollout.MembersChanged)
 	n.tasks = append(n.tasks, n.rollout.Run, n.operator.Run)
-}
-
-// hasClients reports whether a container engine has pulled through this node or has a socket on this host. The socket
-// check covers a restarted node that has not served any pulls yet.
-func (n *Node) hasClients() bool {
-	if !n.pulls.LastRequest().IsZero() {
-		return true
-	}
-	return n.cfg.HostFiles != nil && engineconfig.HasEngineSocket(n.cfg.HostFiles)
 }

@@ -88,8 +88,8 @@ type Deps struct {
 	Members   Members
 	// Warmed is called with the blobs of an image that this node has fetched. It must not block.
 	Warmed func(oci.Repository, []oci.Descriptor)
-	// HasClients reports whether an engine has pulled through this node or runs on its host.
-	HasClients func() bool
+	// LacksEngine reports whether this host is known to have no container engine.
+	LacksEngine func() bool
 	// LacksMirror reports whether this host's engine is known to bypass the node. It is used when p2pengine reports no
 	// engine.
 	LacksMirror func() bool

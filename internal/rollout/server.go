@@ -55,7 +55,7 @@ func callerID(ctx context.Context, claimed string) string {
 
 func (s *server) withEngine(r *rolloutpb.HostReply, images []oci.Image) *rolloutpb.HostReply {
 	r.Engine = s.dispatcher.describeEngine(images...)
-	r.NoEngine = r.GetEngine().GetName() == "" && !r.GetEngine().GetNoMirror() && !s.deps.HasClients()
+	r.NoEngine = r.GetEngine().GetName() == "" && s.deps.LacksEngine()
 	return r
 }
 

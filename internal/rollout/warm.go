@@ -147,9 +147,9 @@ func (o *Operator) Progress(ctx context.Context, q imageapi.Request) (out imagea
 
 // invokeHosts sends Check or Progress to the selected hosts and returns their replies in Result.Hosts.
 //
-// Hosts that should not delay a deployment are listed in Result.Failed instead: offline members and, if engine is set,
-// servers that have no known container engine. However, a host that was selected by name or ID always appears in
-// Result.Hosts.
+// Offline members are listed in Result.Failed instead, so that they do not delay a deployment. If engine is set, servers
+// that have no container engine are left out, unless no other host remains. However, a host that was selected by name
+// or ID always appears in Result.Hosts.
 func (o *Operator) invokeHosts(
 	ctx context.Context, hosts selector, c call[*rolloutpb.HostRequest, *rolloutpb.HostReply],
 	images []oci.Image, platforms []string, engine bool,
@@ -159,26 +159,34 @@ func (o *Operator) invokeHosts(
 	outcomes := invokeAll(ctx, o.client, o.members(hosts.selects), c, q)
 	out.Engines = engines(outcomes)
 
+	var skipped []imageapi.Host
 	for _, r := range outcomes {
 		h := decodeHost(r)
-		isOptional := errors.Is(r.err, errGone)
+		lacksEngine := engine && r.member.Server && r.reply.GetNoEngine()
 		if engine && r.err == nil && r.reply.GetEngine().GetName() == "" {
 			h.Ready = false
-			h.Error = "p2pengine is not connected"
 			h.ErrorPermanent = false
-			isOptional = r.member.Server && r.reply.GetNoEngine()
-			if !isOptional {
-				h.Error += "; run `sudo systemctl enable --now p2pengine` on that host, " +
-					"or set p2pengine.enabled in the Helm chart"
+			h.Error = "p2pengine is not connected; run `sudo systemctl enable --now p2pengine` on that host, " +
+				"set p2pengine.enabled in the Helm chart, or exclude the host with --hosts"
+			if lacksEngine {
+				h.Error = "p2pengine is not connected, and this server has no container engine"
 			}
 		}
 
-		if isOptional && !hosts.selectsByName(r.member) {
+		switch {
+		case hosts.selectsByName(r.member):
+			out.Hosts = append(out.Hosts, h)
+		case lacksEngine:
+			skipped = append(skipped, h)
+		case errors.Is(r.err, errGone):
 			out.Failed = append(out.Failed, h)
-		} else {
+		default:
 			out.Hosts = append(out.Hosts, h)
 		}
 	}
 
+	if len(out.Hosts) == 0 {
+		out.Hosts = skipped
+	}
 	return out
 }

@@ -42,6 +42,7 @@ import (
 	"strings"
 	"sync"
 	"testing"
+	"testing/fstest"
 
 	"github.com/pullonce/pullonce/internal/blobstore/disk"
 	"github.com/pullonce/pullonce/internal/config"
@@ -305,6 +306,7 @@ func (f *Farm) config(role token.Token) node.Config {
 	f.check(os.WriteFile(file, []byte(strings.Join(lines, "\n")), 0o600))
 	loaded, err := config.Load(config.Sources{File: file, DiskBytes: baddisk.Size})
 	f.check(err)
+	loaded.Node.HostFiles = fstest.MapFS{} // as under systemd, on a host without an engine
 	return loaded.Node
 }
 

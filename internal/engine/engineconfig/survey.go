@@ -15,12 +15,15 @@ const (
 	dockerSocket = "/run/docker.sock"
 	crioSocket   = "/run/crio/crio.sock"
 	podmanSocket = "/run/podman/podman.sock"
+	k3sDir       = "/run/k3s" // holds the socket of the containerd in k3s and RKE2
 )
 
-// HasEngineSocket reports whether a container engine's socket exists at its default path. host is the host's root
-// directory.
-func HasEngineSocket(host fs.FS) bool {
-	return surveyor{files: host}.hasAny(dockerSocket, containerdSocket, crioSocket, podmanSocket)
+// HasEngine reports whether a container engine is running, installed or set up at a default path. host is the host's
+// root directory.
+func HasEngine(host fs.FS) bool {
+	v := surveyor{files: host}
+	isSetUp := slices.ContainsFunc(Engines(), func(e Engine) bool { return v.hasAny(e.recordPath()) })
+	return isSetUp || v.podmanOrCRIO() != "" || v.hasDockerd() || v.hasAny(dockerSocket, containerdSocket, k3sDir)
 }
 
 // A Survey describes which pulls a host's engines are set up to send to the node. Unlike [Engine.Routes], it is based
@@ -53,7 +56,7 @@ func SurveyHost(host fs.FS, m Mirror) Survey {
 			s.mayUseNode = s.mayUseNode || v.hostsDirs(dockerHostsDir(e)).UsesFarm()
 		case e.Name == "containerd" && v.hasAny(e.Socket):
 			c := v.containerd(e)
-			isBundled := v.runsDocker() || v.hasAny("/usr/bin/dockerd", "/usr/sbin/dockerd")
+			isBundled := v.runsDocker() || v.hasDockerd()
 			if isBundled && !isSetUp && !c.UsesFarm() {
 				s.mayUseNode = s.mayUseNode || len(c.Unknown) > 0
 				continue
@@ -171,6 +174,8 @@ func (v surveyor) runsDocker() bool {
 	info, err := fs.Lstat(v.files, fsName(dockerSocket))
 	return err == nil && info.Mode()&fs.ModeSymlink == 0
 }
+
+func (v surveyor) hasDockerd() bool { return v.hasAny("/usr/bin/dockerd", "/usr/sbin/dockerd") }
 
 // podmanOrCRIO returns the name of an installed engine that reads registries.conf, or "".
 func (v surveyor) podmanOrCRIO() string {

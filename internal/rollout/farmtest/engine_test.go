@@ -2,6 +2,7 @@ package farmtest
 
 import (
 	"fmt"
+	"io/fs"
 	"math"
 	"net/http"
 	"slices"
@@ -173,8 +174,8 @@ func TestEngineMisconfigurationIsReported(t *testing.T) {
 		if r.Started || !advisesP2pengine(r.Hosts, unconfigured) {
 			t.Errorf("warm = %+v; want a failure that identifies the agent without p2pengine", r)
 		}
-		if len(r.Failed) != 1 || r.Failed[0].ID != server.ID() {
-			t.Errorf("hosts skipped by the warm-up = %+v; want only the server without an engine", r.Failed)
+		if len(r.Hosts) != 2 || slices.ContainsFunc(r.Hosts, func(h imageapi.Host) bool { return h.ID == server.ID() }) {
+			t.Errorf("hosts of the warm-up = %+v; want all but the server without an engine", r.Hosts)
 		}
 
 		r = testfarm.RunImageCommand(t, f, imageapi.SetPin, testfarm.WebStable, imageapi.Request{})
@@ -195,33 +196,45 @@ func advisesP2pengine(hosts []imageapi.Host, n *testfarm.Node) bool {
 	})
 }
 
-// A server that has Docker installed must take part in an engine warm-up, even if it has never served a pull.
-func TestWarmIncludesServersWithEngine(t *testing.T) {
-	testfarm.Test(t, func(t *testing.T) {
-		mirror := &fstest.MapFile{Data: []byte(`{"registry-mirrors": ["http://127.0.0.1:5000"]}`)}
-		f := testfarm.Start(t, testfarm.Options{Servers: 3, Change: func(i int, c *node.Config) {
-			c.HostFiles = fstest.MapFS{}
-			if i == 1 {
-				c.HostFiles = fstest.MapFS{"run/docker.sock": {}, "etc/docker/daemon.json": mirror}
-			}
-		}})
-		withDocker, withoutEngine := f.Nodes[1], f.Nodes[2]
-		testfarm.AttachP2pengine(t, f, f.Nodes[0])
-		testfarm.PutImage(t, f, 2721, testfarm.Web, "stable", 2048)
+// A server takes part in an engine warm-up unless it is known to have no engine, even if it has never served a pull.
+func TestWarmSkipsOnlyServersWithoutEngine(t *testing.T) {
+	for name, c := range map[string]struct {
+		host           fs.FS
+		inPod, skipped bool
+	}{
+		"no engine":      {host: fstest.MapFS{}, skipped: true},
+		"server pod":     {inPod: true, skipped: true},
+		"running Docker": {host: fstest.MapFS{"run/docker.sock": {}}},
+		"stopped Docker": {host: fstest.MapFS{"usr/bin/dockerd": {}}},
+		"Podman":         {host: fstest.MapFS{"usr/bin/podman": {}}},
+		"k3s":            {host: fstest.MapFS{"run/k3s/containerd/containerd.sock": {}}},
+		"hidden host":    {},
+	} {
+		t.Run(name, func(t *testing.T) {
+			testfarm.Test(t, func(t *testing.T) {
+				f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 1, Change: func(i int, cfg *node.Config) {
+					if i == 0 {
+						cfg.HostFiles, cfg.InPod = c.host, c.inPod
+					}
+				}})
+				testfarm.AttachP2pengine(t, f, f.Agents()[0])
+				testfarm.PutImage(t, f, 2721, testfarm.Web, "stable", 2048)
 
-		r := testfarm.RunImageCommand(t, f, imageapi.Warm, testfarm.WebStable,
-			imageapi.Request{TTLSeconds: testfarm.Hour, MinHostsPercent: 100, Engine: true})
-		if r.Started || !advisesP2pengine(r.Hosts, withDocker) {
-			t.Errorf("warm = %+v; want a failure that identifies the server with Docker", r)
-		}
-		if len(r.Failed) != 1 || r.Failed[0].ID != withoutEngine.ID() {
-			t.Errorf("hosts skipped by the warm-up = %+v; want only the server without an engine", r.Failed)
-		}
-	})
+				r := testfarm.RunImageCommand(t, f, imageapi.Warm, testfarm.WebStable,
+					imageapi.Request{TTLSeconds: testfarm.Hour, MinHostsPercent: 100, Engine: true})
+				if r.Started != c.skipped || advisesP2pengine(r.Hosts, f.Servers()[0]) == c.skipped {
+					t.Errorf("warm = %+v; want the server to be skipped: %t", r, c.skipped)
+				}
+				if len(r.Failed) > 0 {
+					t.Errorf("warm warns about %+v; want no warning", r.Failed)
+				}
+			})
+		})
+	}
 }
 
-// A push sends HEAD requests to the servers. They must not make a server look as if it had an engine, but a pull does.
-func TestWarmSkipsEnginelessServerAfterPush(t *testing.T) {
+// No request makes a server look as if it had an engine: neither a push, nor a refused or successful pull.
+func TestWarmSkipsEnginelessServerAfterRequests(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 1, Change: func(_ int, c *node.Config) {
 			c.AnonymousWrites = false
@@ -231,10 +244,6 @@ func TestWarmSkipsEnginelessServerAfterPush(t *testing.T) {
 		testfarm.SetPermissions(t, f, "rules: [{match: farm.internal/team/*, who: alice, allow: [read, write]}]")
 		testfarm.AttachP2pengine(t, f, agent)
 		testfarm.PutImage(t, f, 2722, testfarm.Web, "stable", 2048)
-		warm := func() imageapi.Result {
-			return testfarm.RunImageCommand(t, f, imageapi.Warm, testfarm.WebStable,
-				imageapi.Request{TTLSeconds: testfarm.Hour, MinHostsPercent: 100, Engine: true})
-		}
 
 		const repo = "farm.internal/team/app"
 		image := testfarm.RandomImage(t, 2723, "amd64")
@@ -243,15 +252,14 @@ func TestWarmSkipsEnginelessServerAfterPush(t *testing.T) {
 				const registry = "http://alice:a@127.0.0.1:5000"
 				return images.PushWith(t.Context(), n.Client(), image, registry, repo, "1", images.Auth{}) == nil
 			})
-			n.Request(t.Context(), http.MethodHead, repo+"/manifests/1", "Authorization", testfarm.BasicAuth("alice:a"))
-			if r := warm(); !r.Started {
-				t.Errorf("warm after a push to %s = %+v; want it to skip the server", n.Name(), r.Hosts)
-			}
 		}
-
+		server.Request(t.Context(), http.MethodGet, repo+"/manifests/1")
 		server.Request(t.Context(), http.MethodGet, repo+"/manifests/1", "Authorization", testfarm.BasicAuth("alice:a"))
-		if r := warm(); r.Started || !advisesP2pengine(r.Hosts, server) {
-			t.Errorf("warm after a pull through the server = %+v; want a failure that identifies the server", r.Hosts)
+
+		r := testfarm.RunImageCommand(t, f, imageapi.Warm, testfarm.WebStable,
+			imageapi.Request{TTLSeconds: testfarm.Hour, MinHostsPercent: 100, Engine: true})
+		if !r.Started {
+			t.Errorf("warm = %+v; want it to skip the server", r.Hosts)
 		}
 	})
 }
