@@ -75,6 +75,7 @@ type Authority struct {
 	secret      *auth.Secret
 	logins      *lru.Cache[auth.Key, successfulLogin]
 	verified    *lru.Cache[memberCredential, successfulLogin] // verified logins, exempt from the member's rate limit
+	rejected    *lru.Cache[memberCredential, []byte]          // wrong passwords, with the hash that they did not match
 	members     *lru.Cache[string, *memberLimit]              // by node ID
 	checks      chan struct{}                                 // semaphore: one slot for each password being hashed
 	sample      atomic.Pointer[[]byte]                        // substitute hash for unknown users; see hashFor
@@ -117,6 +118,7 @@ func NewAuthority(prefix string, settings Settings, allowsAnonymousWrites func()
 		checks:   make(chan struct{}, max(1, runtime.GOMAXPROCS(0)/4)),
 		recorded: lru.New[string, struct{}](maxLogins, 0),
 		verified: lru.New[memberCredential, successfulLogin](maxLogins, loginTTL),
+		rejected: lru.New[memberCredential, []byte](maxLogins, failureTTL),
 	}
 	a.sample.Store(&unknownUserHash)
 	return a
@@ -240,6 +242,11 @@ func (a *Authority) login(ctx context.Context, node string, c auth.Credential) (
 		return user, nil
 	}
 
+	// A repeated wrong password is not a new guess, so it must not use up the limit that the right password needs.
+	if compared, ok := a.rejected.Get(own); ok && bytes.Equal(compared, hash) {
+		return "", errInvalidCredentials
+	}
+
 	limit := a.limitOf(node)
 	if !limit.rate.Allow() {
 		if a.limitLog.Allow() {
@@ -255,6 +262,7 @@ func (a *Authority) login(ctx context.Context, node string, c auth.Credential) (
 			return "", err
 		}
 		if !matches || len(hash) == 0 {
+			a.rejected.Set(own, hash)
 			return "", errInvalidCredentials
 		}
 		a.logins.Set(own.credential, successfulLogin{hash})

@@ -30,11 +30,15 @@ const (
 type GrantFunc func(ctx context.Context, creds auth.Credential) (g Grant, isLocal bool, err error)
 
 // grantCache fetches and caches clients' Grants. A failed login delays further attempts by the same user and address.
+//
+// A client that repeats a rejected password is not guessing, and is usually a job with an outdated secret. It neither
+// waits nor delays others. A server still checks each attempt, because the password may have become valid.
 type grantCache struct {
 	fetch    GrantFunc
 	secret   *auth.Secret
 	grants   *lru.Cache[auth.Key, cachedGrant]
 	verified *lru.Cache[clientCredential, struct{}] // verified logins, exempt from login delays
+	rejected *lru.Cache[clientCredential, struct{}] // wrong passwords, exempt from login delays when repeated
 	delays   loginDelays
 
 	mu         sync.Mutex
@@ -71,6 +75,7 @@ func newGrantCache(fetch GrantFunc) *grantCache {
 		inFlight:   make(map[auth.Key]*loginCheck),
 		perAddress: make(map[netip.Addr]int),
 		verified:   lru.New[clientCredential, struct{}](maxGrants, 0),
+		rejected:   lru.New[clientCredential, struct{}](maxGrants, failureTTL),
 	}
 }
 
@@ -101,15 +106,17 @@ func (l *grantCache) grantOf(ctx context.Context, c auth.Caller, action auth.Act
 			return known.grant, nil
 		}
 
-		check, first, err := l.join(credential, source.from, isPassword)
+		_, isRepeated := l.rejected.Get(clientCredential{source.from, credential})
+		isLimited := isPassword && !isRepeated
+		check, first, err := l.join(credential, source.from, isLimited)
 		if err != nil {
 			return nil, err
 		}
 
 		if first {
-			check.grant, check.err = l.check(ctx, c.Authorization, credential, source, isPassword)
+			check.grant, check.err = l.check(ctx, c.Authorization, credential, source, isLimited)
 			check.cancelled = check.err != nil && ctx.Err() != nil
-			l.finish(credential, check, source.from, isPassword)
+			l.finish(credential, check, source.from, isLimited)
 			return check.grant, check.err
 		}
 
@@ -133,10 +140,10 @@ func (l *grantCache) wasVerified(source loginSource, credential auth.Key) bool {
 }
 
 // join returns the in-flight check for credential, creating one if necessary. For a new check, it returns first ==
-// true, and the caller must query a server and then call finish. join returns a TooManyLoginsError if the client's
-// address already has maxPerAddress password checks in flight.
+// true, and the caller must query a server and then call finish. If isLimited is set, join returns a
+// TooManyLoginsError if the client's address already has maxPerAddress such checks in flight.
 func (l *grantCache) join(
-	credential auth.Key, from netip.Addr, isPassword bool) (check *loginCheck, first bool, err error,
+	credential auth.Key, from netip.Addr, isLimited bool) (check *loginCheck, first bool, err error,
 ) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -145,7 +152,7 @@ func (l *grantCache) join(
 		return check, false, nil
 	}
 
-	if isPassword {
+	if isLimited {
 		if l.perAddress[from] >= maxPerAddress {
 			return nil, false, &auth.TooManyLoginsError{RetryAfter: time.Second}
 		}
@@ -158,10 +165,10 @@ func (l *grantCache) join(
 }
 
 // finish removes a check created by join, releases its per-address slot and wakes all waiters.
-func (l *grantCache) finish(credential auth.Key, check *loginCheck, from netip.Addr, isPassword bool) {
+func (l *grantCache) finish(credential auth.Key, check *loginCheck, from netip.Addr, isLimited bool) {
 	l.mu.Lock()
 	delete(l.inFlight, credential)
-	if isPassword {
+	if isLimited {
 		if l.perAddress[from]--; l.perAddress[from] == 0 {
 			delete(l.perAddress, from)
 		}
@@ -173,13 +180,16 @@ func (l *grantCache) finish(credential auth.Key, check *loginCheck, from netip.A
 // check fetches the Grant for creds from a server and caches it if the credentials are valid. If no server is
 // reachable, it falls back to the cached Grant, marked as unconfirmed.
 //
-// To slow down password guessing, check first waits for any failed-login delay, unless the credentials were already
-// verified for the client's address. A wrong password increases the delay, and a correct password resets it.
+// isLimited is set for a password that has not been rejected before. To slow down guessing, check then waits for any
+// failed-login delay, unless the password was already verified for the client's address, and increases the delay if the
+// password is wrong. A correct password resets the delay.
 func (l *grantCache) check(
-	ctx context.Context, creds auth.Credential, credential auth.Key, source loginSource, isPassword bool,
+	ctx context.Context, creds auth.Credential, credential auth.Key, source loginSource, isLimited bool,
 ) (*Grant, error) {
+	own := clientCredential{source.from, credential}
+	_, _, isPassword := creds.Basic()
 	known, isKnown := l.grants.Get(credential)
-	if isPassword && !(isKnown && l.wasVerified(source, credential)) {
+	if isLimited && !(isKnown && l.wasVerified(source, credential)) {
 		if err := l.delays.wait(ctx, source); err != nil {
 			return nil, err
 		}
@@ -192,7 +202,7 @@ func (l *grantCache) check(
 		last := *known.grant
 		last.unconfirmed = err
 		l.remember(credential, cachedGrant{&last, now.Add(grantRetry), known.until})
-		l.verified.SetFor(clientCredential{source.from, credential}, struct{}{}, time.Until(known.until))
+		l.verified.SetFor(own, struct{}{}, time.Until(known.until))
 		return &last, nil
 	case err != nil:
 		return nil, err
@@ -200,15 +210,19 @@ func (l *grantCache) check(
 		return nil, &auth.TooManyLoginsError{RetryAfter: g.RetryAfter}
 	case g.Wrong:
 		l.grants.Remove(credential)
-		if isPassword {
+		if isLimited {
 			l.delays.addFailure(source)
+		}
+		if isPassword {
+			l.rejected.Set(own, struct{}{})
 		}
 		return &g, nil
 	}
 
 	if isPassword {
 		l.delays.failed.Remove(source)
-		l.verified.SetFor(clientCredential{source.from, credential}, struct{}{}, grantStale)
+		l.rejected.Remove(own)
+		l.verified.SetFor(own, struct{}{}, grantStale)
 	}
 
 	cached := cachedGrant{&g, now.Add(grantFresh), now.Add(grantStale)}
