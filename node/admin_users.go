@@ -71,13 +71,13 @@ func (o adminBackend) RemoveUser(ctx context.Context, name string) error {
 // Permissions returns the farm's permissions document, or nil if access control is disabled.
 func (o adminBackend) Permissions(ctx context.Context) ([]byte, error) {
 	document, err := o.n.catalog.Setting(ctx, access.PermissionsKey, false)
-	return document, o.adminError(err)
+	return access.DisplayPermissions(document), o.adminError(err)
 }
 
 // SetPermissions replaces the farm's permissions document. An empty document disables access control. It returns
 // adminapi.ErrInvalid if the document is invalid.
 func (o adminBackend) SetPermissions(ctx context.Context, document []byte) error {
-	if err := access.CheckPermissions(o.n.cfg.Hosted.Prefix, document); err != nil {
+	if err := access.CheckNewPermissions(o.n.cfg.Hosted.Prefix, document); err != nil {
 		return fmt.Errorf("%w: %w", adminapi.ErrInvalid, err)
 	}
 	return o.apply(ctx, catalog.SetSetting{Key: access.PermissionsKey, Value: document})

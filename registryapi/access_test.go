@@ -25,13 +25,15 @@ func basicAuth(user string) string {
 }
 
 // withUsers returns a configuration in which alice has full access to team/*, bob has read access, and all other
-// clients have none. Both users have full access to the other repositories.
+// clients have none. Any client can read open/* and zoo/*, and alice has full access to every repository.
 func withUsers(t testing.TB) registrytest.HostedSetup {
 	t.Helper()
 	return registrytest.WithPermissions(t, `
 rules:
-- {match: farm.internal/team/*, who: alice, allow: [read, write, delete]}
+- {match: "*", who: alice, allow: [read, write, delete]}
 - {match: farm.internal/team/*, who: bob, allow: read}
+- {match: farm.internal/open/*, who: anonymous, allow: read}
+- {match: farm.internal/zoo/*, who: anonymous, allow: read}
 `)
 }
 
@@ -152,9 +154,12 @@ func TestAuthGuardsAllHostedRepositoryEndpoints(t *testing.T) {
 }
 
 func TestMountRequiresReadAccessToSource(t *testing.T) {
-	server := registrytest.ServeHosted(t, registrytest.WithPermissions(t,
-		"rules: [{match: farm.internal/team/*, who: alice, allow: [read, write, delete]}]"),
-		registrytest.NewHosted(t, nil))
+	server := registrytest.ServeHosted(t, registrytest.WithPermissions(t, `
+rules:
+- {match: "*", who: alice, allow: [read, write, delete]}
+- {match: farm.internal/bobs/*, who: bob, allow: [read, write]}
+- {match: farm.internal/open/*, who: bob, allow: read}
+`), registrytest.NewHosted(t, nil))
 	private, _ := pushAs(t, server, basicAuth("alice"), "team/app", "1")
 	public, _ := pushAs(t, server, basicAuth("alice"), "open/app", "1")
 	mount := func(user string, d oci.Digest, from string) int {
@@ -192,7 +197,7 @@ func TestCatalogPaginatesReadableRepositories(t *testing.T) {
 	var public, all []string
 	for i := range 7 {
 		for _, path := range []string{
-			fmt.Sprintf("open%d/app", i), fmt.Sprintf("team/app%d", i), fmt.Sprintf("zoo%d", i),
+			fmt.Sprintf("open/app%d", i), fmt.Sprintf("team/app%d", i), fmt.Sprintf("zoo/app%d", i),
 		} {
 			pushAs(t, server, basicAuth("alice"), path, "1")
 			name := registrytest.HostedPrefix + "/" + path
@@ -687,7 +692,8 @@ func TestAuthRecheckedAfterManifestUpload(t *testing.T) {
 			if removed {
 				return access.Grant{Wrong: true}, true, nil
 			}
-			return access.Grant{User: "alice"}, true, nil
+			rule := access.Rule{Match: auth.Pattern{All: true}, Who: []string{"alice"}, Allow: auth.Read | auth.Write}
+			return access.Grant{User: "alice", Rules: access.Rules{rule}}, true, nil
 		}, registrytest.DiscardLogger())
 	server := registrytest.ServeHosted(t, cfg, registrytest.NewHosted(t, nil))
 

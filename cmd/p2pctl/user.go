@@ -16,14 +16,15 @@ import (
 	"golang.org/x/term"
 
 	"github.com/pullonce/pullonce/internal/admin/adminapi"
+	"github.com/pullonce/pullonce/internal/auth"
 	"github.com/pullonce/pullonce/internal/farm/member"
 	"github.com/pullonce/pullonce/internal/farm/trust/token"
 )
 
 func newUser(a *app) *cobra.Command {
 	return newGroup("user", "Manage the farm's users and their permissions",
-		`By default, any client can pull hosted images, but only logged-in users can push and delete
-them. To change this, use p2pctl user permissions. If no users exist, pushes are
+		`Once the farm has a user, only logged-in users can pull, push and delete hosted images. To
+change this, use p2pctl user permissions. Until then, any client can pull, and pushes are
 accepted only if the farm consists of a single node or if hosted.anonymous_writes is set.
 Users and permissions apply to the whole farm.
 
@@ -73,21 +74,32 @@ func (a *app) setPassword(ctx context.Context, name string, isNew bool) error {
 		return err
 	}
 
+	if auth.HasControl(password) {
+		return errors.New("the password contains a tab or another control character, which clients cannot send")
+	}
+
 	hash, err := bcrypt.GenerateFromPassword([]byte(password), bcrypt.DefaultCost)
 	if err != nil {
 		return fmt.Errorf("password: %w", err)
 	}
 
-	if list, err = a.client.SetUsers(ctx, []byte(name+":"+string(hash)+"\n")); err != nil {
+	return a.setUsers(ctx, []byte(name+":"+string(hash)+"\n"))
+}
+
+// setUsers stores the users in htpasswd and prints the list of users. It tells the operator if this has turned on
+// access control.
+func (a *app) setUsers(ctx context.Context, htpasswd []byte) error {
+	before, err := a.client.Permissions(ctx, a.queryTimeout())
+	if err != nil {
 		return err
 	}
 
-	if len(list.Users) == 1 && isNew {
-		a.inform(
-			"from now on, only logged-in users can push to the farm; " +
-				"run p2pctl user permissions to see what they can access")
+	list, err := a.client.SetUsers(ctx, htpasswd)
+	if err == nil && before.Permissions == "" {
+		a.inform("from now on, pulls and pushes of hosted images need a login, and every user can overwrite " +
+			"and delete every image; to change this, see p2pctl user permissions --help")
 	}
-	return a.printUsers(list, nil)
+	return a.printUsers(list, err)
 }
 
 // readPassword reads a password from in. If in is a terminal, it prompts twice with echo disabled. Otherwise, it reads
@@ -131,7 +143,8 @@ func newUserRemove(a *app) *cobra.Command {
 		Long: `p2pctl user rm removes a user. The user loses write access immediately, but nodes may accept
 the credentials for pulls for up to two more minutes.
 
-If you remove the last user, no client can push until you add another.`,
+Removing the last user does not turn off access control. To do so, run
+p2pctl user permissions --remove.`,
 		RunE: a.command(func(ctx context.Context, args []string) error {
 			return a.printUsers(a.client.RemoveUser(ctx, args[0]))
 		}),
@@ -191,7 +204,7 @@ passwords of existing users, and keeps users who are not in the file.`,
 			if err != nil {
 				return err
 			}
-			return a.printUsers(a.client.SetUsers(ctx, lines))
+			return a.setUsers(ctx, lines)
 		}),
 	}
 }
@@ -216,9 +229,8 @@ With FILE, it replaces that document:
     keys: |                               # public keys or certificates in PEM form, or a JWKS
       -----BEGIN PUBLIC KEY-----
 
-If any rule matches a repository, only the users listed in the matching rules have access. In
-all other repositories, any client can read, and all users can write and delete. Rules that
-grant only the "deploy" permission do not restrict access.`,
+Without rules, every user can read, write and delete, and anonymous clients have no access. With
+rules, only the rules grant access. Rules that grant only the "deploy" permission do not count.`,
 		Args: cobra.MaximumNArgs(1),
 		RunE: a.command(func(ctx context.Context, args []string) error { return a.userPermissions(ctx, args, remove) }),
 	}
@@ -255,7 +267,8 @@ func (a *app) userPermissions(ctx context.Context, args []string, remove bool) e
 	}
 
 	if permissions.Permissions == "" {
-		return a.print(permissions, "# no access control: hosted.anonymous_writes decides who may push\n")
+		return a.print(permissions,
+			"# no access control: any client can pull, and hosted.anonymous_writes decides who may push\n")
 	}
 	return a.print(permissions, permissions.Permissions)
 }

@@ -210,7 +210,7 @@ func (c *ciHost) pullWithRunnerFiles(volumes map[string]string) {
 func (c *ciHost) deploy() {
 	c.until("p2pctl user ls") // wait for the catalog to bootstrap
 	c.write("rules.yaml", c.page.Take("allow: deploy"))
-	commands := strings.Replace(c.page.Take("user add ci"), `# put the rules below in place of "rules: []"`,
+	commands := strings.Replace(c.page.Take("user add ci"), "# add the rules below to this file",
 		"; cp rules.yaml permissions.yaml", 1)
 	c.run("echo " + ciPassword + " | {\n" + commands + "}")
 
@@ -267,7 +267,7 @@ func (c *ciHost) buildTwice(config, create, build string) {
 
 	c.run("docker buildx prune --all --force; docker rmi app")
 	// Accept a digest in place of CACHED, which BuildKit omits if it has already started downloading the cached layers.
-	c.run(build, `importing cache manifest from 172.17.0.1:5020`, `COPY Dockerfile /\n#\d+ (CACHED|sha256:)`)
+	c.run(build, `importing cache manifest from farm.internal:5443`, `COPY Dockerfile /\n#\d+ (CACHED|sha256:)`)
 	c.run("docker buildx rm")
 }
 

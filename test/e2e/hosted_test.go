@@ -50,7 +50,7 @@ type guideFarm struct {
 	page  *docpage.Page
 	hosts []*netfarm.Host
 	// The guide's commands and files that several hosts use.
-	hostsLine, dockerPush, dockerPull, hostsTOML, ctr string
+	hostsLine, dockerPush, addPuller, dockerPull, hostsTOML, ctr string
 }
 
 // Each client in docs/hosted.md must be able to log in, push, and pull what another client pushed. Without credentials,
@@ -93,6 +93,8 @@ func TestPushedImagesAreAvailableOnOtherHosts(t *testing.T) {
 		f.checkBuilder(clients[len(clients)-1])
 	}
 
+	f.checkPuller(tools, oldDocker, newDocker)
+
 	w.image(t, w.hub, "library/app", "1",
 		images.Spec{Docker: true, Compression: images.Gzip, Layers: images.RandomLayers(61, 2048)})
 	w.checkArchives(t, f.hosts, docker20, containerd1)
@@ -109,6 +111,7 @@ func newGuideFarm(t *testing.T, w *world, size int) *guideFarm {
 		hosts:      w.hosts(t, "h", size),
 		hostsLine:  page.Take("/etc/hosts"),
 		dockerPush: page.Take("docker login"),
+		addPuller:  page.Take("user add puller"),
 		dockerPull: page.Take("docker pull"),
 		hostsTOML:  page.Take("override_path"),
 		ctr:        page.Take("ctr images"),
@@ -182,7 +185,7 @@ PATH=$REAL DOCKER_HOST=unix://%s exec %s "$@"`, s.h.Cgroup(), daemon.Socket(), s
 		login:   typePassword(f.lineWith(f.dockerPush, "login")),
 		logout:  "docker logout farm.internal:5000",
 		push:    f.lineWith(f.dockerPush, " tag ") + "\n" + f.lineWith(f.dockerPush, " push "),
-		pull:    f.dockerPull,
+		pull:    f.lineWith(f.dockerPull, " pull "),
 		inspect: "docker image inspect farm.internal:5000/" + guideImage,
 	}
 	if classic {
@@ -339,6 +342,18 @@ func (f *guideFarm) checkClients(clients []guideClient) {
 	}
 }
 
+// checkPuller applies the rules of the guide's first example, whose second user can pull an image but not overwrite it.
+func (f *guideFarm) checkPuller(server *shell, pusher, puller guideClient) {
+	image := pusher.pushNew("team", 300)
+	server.run("exec <password.txt\n" + f.addPuller)
+
+	puller.run(typePassword(f.lineWith(f.dockerPull, " login ")))
+	puller.wantPull(image, puller.pull)
+	if err := puller.do(image, f.lineWith(f.dockerPush, " push ")); !systemtest.IsAccessDenied(err) {
+		f.t.Errorf("%s: push as the read-only user = %v; want a denial", puller.name, err)
+	}
+}
+
 // checkBuilder pushes an image from a builder with the docker-container driver. Docker must be logged in.
 func (f *guideFarm) checkBuilder(docker guideClient) {
 	buildx := needs.Program(f.t, systemtest.Tool("buildx/docker-buildx"))
@@ -350,7 +365,7 @@ func (f *guideFarm) checkBuilder(docker guideClient) {
 	docker.run("cd app\n" + f.page.Take("buildx create"))
 	docker.run("docker buildx imagetools inspect farm.internal:5000/" + guideImage)
 	docker.run("docker manifest inspect --insecure farm.internal:5000/team/app100:1")
-	docker.run(docker.pull + "docker buildx rm")
+	docker.run(docker.pull + "\ndocker buildx rm")
 }
 
 // wantImageID returns a function that compares an image ID with want, ignoring the ID's "sha256:" prefix.

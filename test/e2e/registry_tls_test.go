@@ -110,11 +110,16 @@ func TestRegistryServesRemoteClientsOverTLS(t *testing.T) {
 		t.Fatalf("push as alice: %v", err)
 	}
 
-	pulled := byAddress(1) + "/farm.internal/team/app:1"
-	if err := podmanWithCA(w.ctx, "pull", pulled); err != nil {
-		t.Errorf("anonymous pull from the second node: %v", err)
+	wantError("anonymous pull by address", "needs a login, which works only under the host name farm.internal",
+		podmanWithCA(w.ctx, "pull", byAddress(1)+"/farm.internal/team/app:1"))
+
+	names["farm.internal"] = hosts[1].Addr()
+	must(t, client.Resolve(names))
+	wantError("anonymous pull by name", "log in as a user", podmanWithCA(w.ctx, "pull", byName))
+	if err := podmanWithCA(w.ctx, "pull", "--creds", "alice:secret", byName); err != nil {
+		t.Errorf("pull from the second node as alice: %v", err)
 	}
-	if err := wantImageID(image.Config.Digest.Hex())(podman.ImageID(w.ctx, pulled)); err != nil {
+	if err := wantImageID(image.Config.Digest.Hex())(podman.ImageID(w.ctx, byName)); err != nil {
 		t.Error(err)
 	}
 

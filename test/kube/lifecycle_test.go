@@ -18,6 +18,7 @@ import (
 
 	"oras.land/oras-go/v2/registry/remote/auth"
 
+	"github.com/pullonce/pullonce/test/docpage"
 	"github.com/pullonce/pullonce/test/hub"
 	"github.com/pullonce/pullonce/test/images"
 	"github.com/pullonce/pullonce/test/systemtest"
@@ -289,10 +290,18 @@ func (l lifecycle) pushThroughService(t *testing.T) {
 		return push(ctx, repo, l.pushed, "1")
 	})
 
-	// Restrict the image now, because agents cache the previous permissions for two minutes.
-	writeFiles(t, l.control.Dir(),
-		map[string]string{"permissions.yaml": "rules: [{match: farm.internal/team/built, who: builder, allow: read}]"})
+	// Set the rules now, because agents cache the previous permissions for two minutes.
+	rules := docpage.Read(t, "../../docs/kubernetes.md").Take("who: puller") +
+		"- {match: farm.internal/team/pushed, who: anonymous, allow: read}\n"
+	writeFiles(t, l.control.Dir(), map[string]string{"permissions.yaml": rules})
+	addPuller := strings.Replace(guideCommand(t, "user add puller"), " -it ", " -i ", 1)
+	l.run(t, "sh", "-c", "echo another-password | "+addPuller)
 	l.runFromGuide(t, "user permissions -")
+
+	puller := repository(t, name, client, auth.Credential{Username: "puller", Password: "another-password"})
+	if err := push(t.Context(), puller, l.pushed, "2"); !systemtest.IsAccessDenied(err) {
+		t.Errorf("push as the Secret's user = %v; want an authorization error", err)
+	}
 }
 
 // pullRestrictedImage checks that a pod can pull the image from pushThroughService only with the right Secret.
@@ -301,8 +310,7 @@ func (l lifecycle) pullRestrictedImage(t *testing.T) {
   hostNetwork: true, terminationGracePeriodSeconds: 0, automountServiceAccountToken: false, imagePullSecrets: [%[2]s],
   containers: [{name: app, image: "farm.internal/team/built:1", imagePullPolicy: Always}]}}
 `
-	createSecret := strings.Replace(guideCommand(t, "secret docker-registry farm"), "alice", "builder", 1)
-	l.run(t, "sh", "-c", "PASSWORD=a-long-password; "+createSecret)
+	l.run(t, "sh", "-c", "PASSWORD=another-password; "+guideCommand(t, "secret docker-registry farm"))
 	l.apply(t, fmt.Sprintf(manifest, "with-secret", "{name: farm}"))
 	l.awaitPods(t, "restricted=with-secret", 1)
 

@@ -45,8 +45,8 @@ func TestDeployRuleMatchesFullRepositoryName(t *testing.T) {
 
 func TestDeployRuleDoesNotRestrictReads(t *testing.T) {
 	p := newFarm(t, `rules: [{match: "*", who: ci, allow: deploy}]`, htpasswd(t, "ci", "c")).voter()
-	if err := p.Allow(t.Context(), request(auth.Caller{}, "team/app", auth.Read)); err != nil {
-		t.Errorf("Allow(anonymous read) = %v; want nil", err)
+	if err := p.Allow(t.Context(), request(caller("ci", "c"), "team/app", auth.Read)); err != nil {
+		t.Errorf("Allow(read) = %v; want nil", err)
 	}
 }
 

@@ -48,8 +48,7 @@ func (g *Grant) allowed(path string) auth.Action {
 	return actions
 }
 
-// allowedEverywhere returns the actions that g allows on every repository. The result is conservative; see
-// Rules.allowedEverywhere.
+// allowedEverywhere returns the actions that g allows on every repository.
 func (g *Grant) allowedEverywhere() auth.Action {
 	if g.Wrong || g.RetryAfter > 0 {
 		return 0

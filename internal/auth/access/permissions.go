@@ -21,9 +21,17 @@ type permissions struct {
 }
 
 // DefaultPermissions is the access rules document for a farm that has users but no rules yet.
-const DefaultPermissions = `# Anyone can pull images. Logged-in users can also push and delete them.
-rules: []
-`
+const DefaultPermissions = defaultComment + "\nrules: []\n"
+
+const defaultComment = `# Without rules, every user can pull, push and delete images, and anonymous clients have no access.
+# With rules, only the rules grant access. Rules that grant only deploy do not count.`
+
+// DisplayPermissions returns a stored document as operators should see it. Some stored documents contain a generated
+// comment that describes a different default, which it replaces.
+func DisplayPermissions(document []byte) []byte {
+	const outdated = "# Anyone can pull images. Logged-in users can also push and delete them."
+	return bytes.Replace(document, []byte(outdated), []byte(defaultComment), 1)
+}
 
 // A permissionsDocument is the YAML form of the access rules.
 type permissionsDocument struct {
@@ -64,6 +72,30 @@ func CheckPermissions(prefix string, document []byte) error {
 	return err
 }
 
+// CheckNewPermissions validates a document that is about to be stored. In addition to the problems that
+// CheckPermissions reports, it rejects those that must not invalidate a document that is already stored.
+func CheckNewPermissions(prefix string, document []byte) error {
+	if len(document) == 0 {
+		return nil
+	}
+
+	// The YAML library limits the expansion of aliases only if it decodes the whole document itself, which stringList
+	// prevents.
+	var plain struct {
+		Rules []map[string]any `yaml:"rules"`
+	}
+	if err := yaml.Load(document, &plain); err != nil {
+		return err
+	}
+
+	for i, rule := range plain.Rules {
+		if who, isScalar := rule["who"].(string); isScalar && strings.Contains(who, ",") {
+			return fmt.Errorf("rule %d: put a list of users in brackets, as in who: [%s]", i+1, who)
+		}
+	}
+	return CheckPermissions(prefix, document)
+}
+
 func parsePermissions(prefix string, document []byte) (*permissions, error) {
 	var d permissionsDocument
 	if err := yaml.Load(document, &d, yaml.WithKnownFields()); err != nil {
@@ -93,7 +125,7 @@ func parsePermissions(prefix string, document []byte) (*permissions, error) {
 }
 
 // add adds rule to r. It rejects a pattern other than "*" that lacks a registry name. Such a pattern would match
-// nothing and leave the intended repositories unprotected.
+// nothing, so the rule would not grant what its author intended.
 func (r *permissions) add(prefix string, rule Rule) error {
 	registry, path, hasPath := strings.Cut(rule.Match.String(), "/")
 	isHosted := hasPath && registry == prefix

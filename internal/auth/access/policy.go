@@ -89,8 +89,7 @@ func (p *Policy) Allow(ctx context.Context, r auth.Request) error {
 }
 
 // Everywhere reports whether the caller may perform action on every hosted repository. It returns false if the
-// credential is invalid or cannot be checked. It may also return false when several rules are needed to cover all
-// repositories.
+// credential is invalid or cannot be checked.
 func (p *Policy) Everywhere(ctx context.Context, c auth.Caller, action auth.Action) bool {
 	g, err := p.grantOf(ctx, c, action)
 	if err != nil {
@@ -175,8 +174,8 @@ func (p *Policy) unauthorized(c auth.Caller, g *Grant, path string, action auth.
 	case c.UsesFarmName:
 		e.Challenge = `Basic realm="` + p.prefix + `"`
 	default:
-		e.Message = "log in with the host name " +
-			p.prefix + ", for example: docker login " + p.prefix + ":5000"
+		e.Message = "this needs a login, which works only under the host name " + p.prefix +
+			": log in to that name, and start the image name with it, as in " + p.prefix + ":5000/team/app"
 	}
 
 	return e

@@ -192,22 +192,16 @@ func TestPolicyWithoutUsersDeniesRemoteWrites(t *testing.T) {
 	}
 }
 
-// Under the default rules, any client can read and only users can write, regardless of the client's address.
-func TestPolicyWithUsersDeniesAnonymousWrites(t *testing.T) {
+// Under the default rules, only users can read and write, regardless of the client's address.
+func TestPolicyWithUsersDeniesAnonymousClients(t *testing.T) {
 	p := newFarm(t, access.DefaultPermissions, htpasswd(t, "alice", "a")).voter()
 	for _, local := range []bool{true, false} {
 		anonymous := auth.Caller{Local: local}
 		alice := auth.Caller{Local: local, Authorization: basic("alice", "a")}
-		for action, open := range map[auth.Action]bool{
-			auth.Read:   true,
-			auth.List:   true,
-			auth.Write:  false,
-			auth.Delete: false,
-		} {
+		for _, action := range []auth.Action{auth.Read, auth.List, auth.Write, auth.Delete} {
 			err := p.Allow(t.Context(), request(anonymous, "team/app", action))
-			if (err == nil) != open || !open && !errors.Is(err, oci.ErrUnauthorized) {
-				t.Errorf("anonymous Allow(%v, local=%v) = %v; want nil for read and list, otherwise ErrUnauthorized",
-					action, local, err)
+			if !errors.Is(err, oci.ErrUnauthorized) {
+				t.Errorf("anonymous Allow(%v, local=%v) = %v; want ErrUnauthorized", action, local, err)
 			}
 
 			err = p.Allow(t.Context(), request(alice, "team/app", action))
@@ -289,9 +283,9 @@ rules:
 		{alice, "public/app", auth.Read},
 		{anonymous, "closed/a", 0},
 		{alice, "closed/a", 0},
-		{anonymous, "other", auth.Read},
-		{bob, "other", all},
-		{bob, "team", all}, // team/* does not match team itself
+		{anonymous, "other", 0},
+		{bob, "other", 0},
+		{bob, "team", 0}, // team/* does not match team itself
 	} {
 		for _, action := range []auth.Action{auth.Read, auth.Write, auth.Delete} {
 			err := p.Allow(t.Context(), request(c.who, c.path, action))
@@ -381,7 +375,8 @@ func TestPolicyAcceptsPasswordsAndTokens(t *testing.T) {
 	s := newTokenService(t)
 	p := newFarm(t, tokenDocument(s.keys()), htpasswd(t, "alice", "a")).voter()
 
-	for _, c := range []auth.Caller{caller("alice", "a"), bearer(s.token(grant("team/app", []string{"push"})))} {
+	token := s.token(grant("team/app", []string{"pull", "push"}))
+	for _, c := range []auth.Caller{caller("alice", "a"), bearer(token)} {
 		if err := p.Allow(t.Context(), request(c, "team/app", auth.Write|auth.Read)); err != nil {
 			t.Errorf("Allow() with a valid password or token = %v; want nil", err)
 		}

@@ -20,61 +20,41 @@ type Rule struct {
 }
 
 // Rules define what clients may do with hosted repositories. A client gets the combined permissions of all rules that
-// match a repository. If no rule matches, all clients may read, and authenticated users may also write and delete.
+// match a repository, and no others.
 type Rules []Rule
 
 // allowed returns the actions that user may perform on the repository at path. An empty user is an anonymous client.
 func (r Rules) allowed(user, path string) auth.Action {
 	actions := auth.Action(0)
-	matched := false
 	for _, rule := range r {
 		if rule.Match.Match(path) {
-			matched = true
 			actions |= rule.allowed(user)
 		}
-	}
-
-	if !matched {
-		actions = allowedByDefault(user)
 	}
 	return withList(actions)
 }
 
-// allowedEverywhere returns the actions that user may perform on every repository. The result is conservative: it may
-// omit an action that is allowed everywhere only through a combination of rules. An empty user is an anonymous client.
+// allowedEverywhere returns the actions that user may perform on every repository. An empty user is an anonymous
+// client.
 func (r Rules) allowedEverywhere(user string) auth.Action {
-	anyPath := auth.Action(0)
-	everyRule := auth.RegistryActions
-	for _, rule := range r {
-		actions := rule.allowed(user)
-		if rule.Match.All {
-			anyPath |= actions
-		}
-		everyRule &= actions
-	}
-
-	if slices.ContainsFunc(r, func(rule Rule) bool { return rule.Match.All }) {
-		return withList(anyPath)
-	}
-	return withList(everyRule & allowedByDefault(user))
+	return r.allowed(user, "") // only the pattern "*" matches an empty path
 }
 
-// forUser returns a copy of r that grants user the same permissions but contains no user names. An empty user is an
-// anonymous client.
+// forUser returns the rules for the Grant of user, without any user names. An empty user is an anonymous client.
+//
+// The last rule matches every repository and carries the farm's default, so that the servers alone decide it. If the
+// farm has no rules, that rule lets every authenticated user read, write and delete. Otherwise, it grants nothing.
 func (r Rules) forUser(user string) Rules {
-	own := make(Rules, len(r))
-	for i, rule := range r {
+	fallback := Rule{Match: auth.Pattern{All: true}, Who: []string{WhoAll}}
+	if len(r) == 0 {
+		fallback.Allow = auth.Read | auth.Write | auth.Delete
+	}
+
+	own := append(slices.Clone(r), fallback)
+	for i, rule := range own {
 		own[i] = Rule{Match: rule.Match, Who: []string{WhoAnonymous}, Allow: rule.allowed(user)}
 	}
 	return own
-}
-
-// allowedByDefault returns the actions that user may perform on a repository that no rule matches.
-func allowedByDefault(user string) auth.Action {
-	if user == "" {
-		return auth.Read
-	}
-	return auth.Read | auth.Write | auth.Delete
 }
 
 func withList(a auth.Action) auth.Action {

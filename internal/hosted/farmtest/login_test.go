@@ -27,7 +27,8 @@ import (
 const (
 	farmChallenge = `Basic realm="farm.internal"`
 	loginRules    = `rules:
-- {match: farm.internal/team/*, who: alice, allow: [read, write]}
+- {match: "*", who: alice, allow: [read, write]}
+- {match: farm.internal/public/*, who: anonymous, allow: read}
 `
 	// upstreamOnFarmHost is a separate registry that has the farm's host name.
 	upstreamOnFarmHost = "farm.internal:8443"

@@ -6,6 +6,7 @@ import (
 	"slices"
 	"sync"
 	"testing"
+	"time"
 
 	"google.golang.org/grpc/codes"
 	grpcstatus "google.golang.org/grpc/status"
@@ -180,6 +181,8 @@ func TestAnonymousWritesDeniedDuringStartup(t *testing.T) {
 			attacks.Wait()
 		}
 
+		testfarm.SetPermissions(t, f, `rules: [{match: "*", who: anonymous, allow: read}]`)
+		time.Sleep(3 * time.Second)
 		if tag := app.Resolved("latest"); tag != d.String() {
 			t.Errorf(`tag "latest" after the attack = %q; want %s`, tag, d)
 		}

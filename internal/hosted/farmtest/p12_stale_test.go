@@ -126,6 +126,8 @@ func TestAnonymousWritesDeniedOnStaleServer(t *testing.T) {
 		if got := <-status; got != http.StatusUnauthorized && got != http.StatusServiceUnavailable {
 			t.Errorf("anonymous DELETE on the stale server = %d; want 401 or 503", got)
 		}
+		testfarm.SetPermissions(t, f, `rules: [{match: "*", who: anonymous, allow: read}]`)
+		time.Sleep(3 * time.Second)
 		if tag := app.At(leader).Resolved("latest"); tag != d.String() {
 			t.Errorf(`tag "latest" after the attack = %q; want %s`, tag, d)
 		}

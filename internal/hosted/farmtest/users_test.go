@@ -40,8 +40,9 @@ func TestUsersAndPermissionsApplyToAllNodes(t *testing.T) {
 
 		admin := f.Nodes[2].Admin()
 		testfarm.WithQuorum(t, f, func(ctx context.Context) (adminapi.Permissions, error) {
-			return admin.SetPermissions(ctx,
-				[]byte("rules: [{match: farm.internal/team/*, who: alice, allow: [read, write]}]"))
+			return admin.SetPermissions(ctx, []byte(`rules:
+- {match: "*", who: alice, allow: [read, write]}
+- {match: farm.internal/bob/*, who: bob, allow: [read, write]}`))
 		})
 		f.Eventually("all nodes to enforce the new permissions", func() bool {
 			for _, n := range f.Nodes {
@@ -97,5 +98,28 @@ func TestPermissionsWithOutdatedHostedPrefixRaiseAlarm(t *testing.T) {
 		if !s.Degraded || !strings.Contains(s.Summary, "start each match pattern with "+prefix) {
 			t.Errorf("status summary = %q; want an alarm about outdated match patterns", s.Summary)
 		}
+	})
+}
+
+// The first user makes hosted images private on every node, and a misspelled pattern does not open them (P12).
+func TestFirstUserMakesImagesPrivate(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 1})
+		app := testfarm.HostedAt(t, f.Nodes[0], "team/app")
+		app.PushSmallImage(17004, "1")
+		want := func(status int) {
+			t.Helper()
+			time.Sleep(3 * time.Minute) // agents cache grants for two minutes
+			for _, n := range f.Nodes {
+				app.At(n).Want(status, http.MethodGet, "/manifests/1", nil, testfarm.AcceptAll...)
+			}
+		}
+
+		testfarm.SetUser(t, f, f.Nodes[0], "alice", "a")
+		want(http.StatusUnauthorized)
+		testfarm.SetPermissions(t, f, "rules: [{match: farm.internal/team, who: alice, allow: read}]")
+		want(http.StatusUnauthorized)
+		testfarm.SetPermissions(t, f, "rules: [{match: farm.internal/team/*, who: anonymous, allow: read}]")
+		want(http.StatusOK)
 	})
 }

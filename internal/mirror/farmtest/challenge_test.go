@@ -37,7 +37,9 @@ func TestHostedRepoIgnoresUpstreamToken(t *testing.T) {
 		f := testfarm.RolloutFarm(t, 1)
 		n := f.Nodes[0]
 		testfarm.SetUser(t, f, n, "alice", "a")
-		testfarm.SetPermissions(t, f, "rules: [{match: farm.internal/closed/*, who: alice, allow: [read, write]}]")
+		testfarm.SetPermissions(t, f, `rules:
+- {match: "*", who: alice, allow: [read, write]}
+- {match: farm.internal/open/*, who: anonymous, allow: read}`)
 
 		for path, want := range map[string]int{"open/app": http.StatusOK, "closed/app": http.StatusUnauthorized} {
 			if got := testfarm.PushAs(t, n, "alice", "a", path); got != http.StatusCreated {

@@ -36,6 +36,9 @@ func TestRegistryTLSUsesFarmCertificate(t *testing.T) {
 		f := testfarm.Start(t,
 			testfarm.Options{Servers: 2, Change: func(_ int, c *node.Config) { testfarm.WithRegistryTLS(c) }})
 		testfarm.SetUser(t, f, f.Nodes[0], "alice", "secret")
+		testfarm.SetPermissions(t, f, `rules:
+- {match: "*", who: alice, allow: write}
+- {match: "*", who: anonymous, allow: read}`)
 		ca, err := f.Nodes[1].Admin().FarmCA(t.Context(), time.Second)
 		if err != nil {
 			t.Fatal(err)
