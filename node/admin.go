@@ -8,7 +8,6 @@ import (
 	"net"
 	"net/http"
 	"net/netip"
-	"os"
 	"path/filepath"
 	"strings"
 	"sync/atomic"
@@ -23,6 +22,7 @@ import (
 	"github.com/pullonce/pullonce/internal/catalog"
 	"github.com/pullonce/pullonce/internal/support/hostnet"
 	"github.com/pullonce/pullonce/internal/support/sleep"
+	"github.com/pullonce/pullonce/internal/support/textfile"
 )
 
 // An adminBackend implements adminserver.Backend by delegating to the node's components.
@@ -162,7 +162,7 @@ func (n *Node) adminToken() (string, error) {
 	if n.cfg.AdminTokenFile == "" {
 		return "", nil
 	}
-	raw, err := os.ReadFile(n.cfg.AdminTokenFile)
+	raw, err := textfile.Read(n.cfg.AdminTokenFile)
 	if err != nil {
 		return "", fmt.Errorf("read admin.token_file: %w", err)
 	}

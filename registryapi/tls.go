@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/pullonce/pullonce/internal/support/filesum"
+	"github.com/pullonce/pullonce/internal/support/textfile"
 )
 
 // Listener wraps l with TLS if cfg.TLS is set. Loopback listeners normally stay on plain HTTP, because container
@@ -63,7 +64,7 @@ func OpenCertificate(certFile, keyFile string, log *slog.Logger) (*Certificate, 
 // certificate is accepted with a logged warning.
 func (c *Certificate) Reload() error {
 	files := filesum.Of(c.certFile, c.keyFile)
-	pair, err := tls.LoadX509KeyPair(c.certFile, c.keyFile)
+	pair, err := textfile.KeyPair(c.certFile, c.keyFile)
 	if err != nil {
 		return fmt.Errorf("read the registry API certificate: %w", err)
 	}

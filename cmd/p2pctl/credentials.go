@@ -6,6 +6,7 @@ import (
 	"strings"
 
 	"github.com/pullonce/pullonce/internal/admin/adminclient"
+	"github.com/pullonce/pullonce/internal/support/textfile"
 )
 
 // Environment variables for connecting to a server over HTTPS. There are no equivalent flags, because command lines are
@@ -26,7 +27,7 @@ func clientFor(address string) (*adminclient.Client, error) {
 
 	creds := adminclient.Credentials{User: os.Getenv(userEnv), Password: os.Getenv(passwordEnv)}
 	if path := os.Getenv(passwordFileEnv); path != "" {
-		raw, err := os.ReadFile(path)
+		raw, err := textfile.Read(path)
 		if err != nil {
 			return nil, fmt.Errorf("%s: %w", passwordFileEnv, err)
 		}
@@ -40,7 +41,7 @@ func clientFor(address string) (*adminclient.Client, error) {
 			caFileEnv, userEnv, passwordEnv, passwordFileEnv)
 	}
 
-	ca, err := os.ReadFile(caFile)
+	ca, err := textfile.Read(caFile)
 	if err != nil {
 		return nil, fmt.Errorf("%s: %w", caFileEnv, err)
 	}

@@ -19,6 +19,7 @@ import (
 	"github.com/pullonce/pullonce/internal/auth"
 	"github.com/pullonce/pullonce/internal/farm/member"
 	"github.com/pullonce/pullonce/internal/farm/trust/token"
+	"github.com/pullonce/pullonce/internal/support/textfile"
 )
 
 func newUser(a *app) *cobra.Command {
@@ -106,7 +107,7 @@ func (a *app) setUsers(ctx context.Context, htpasswd []byte) error {
 // the first line.
 func (a *app) readPassword(in *os.File) (string, error) {
 	if !term.IsTerminal(int(in.Fd())) {
-		text, err := bufio.NewReader(in).ReadString('\n')
+		text, err := bufio.NewReader(textfile.NewReader(in)).ReadString('\n')
 		if err != nil && !errors.Is(err, io.EOF) {
 			return "", fmt.Errorf("read the password: %w", err)
 		}
@@ -276,9 +277,9 @@ func (a *app) userPermissions(ctx context.Context, args []string, remove bool) e
 // readInput returns the content of a file, or of stdin if file is "-".
 func readInput(file string) ([]byte, error) {
 	if file == "-" {
-		return io.ReadAll(os.Stdin)
+		return io.ReadAll(textfile.NewReader(os.Stdin))
 	}
-	return os.ReadFile(file)
+	return textfile.Read(file)
 }
 
 func (a *app) printUsers(list adminapi.UserList, err error) error {

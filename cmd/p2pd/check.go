@@ -6,13 +6,13 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"os"
 	"slices"
 
 	"github.com/spf13/cobra"
 
 	"github.com/pullonce/pullonce/internal/config"
 	"github.com/pullonce/pullonce/internal/farm/trust/token"
+	"github.com/pullonce/pullonce/internal/support/textfile"
 )
 
 // newCheck returns the hidden command "p2pd check", which p2pctl config check runs. The command validates the
@@ -52,7 +52,7 @@ func newCheck(stdout io.Writer) *cobra.Command {
 // checkTokenFile returns an error if the file contains an invalid token. A missing token is not an error, because it
 // can be added later. The node starts in either case, so that pulls keep working.
 func checkTokenFile(path string) error {
-	raw, _ := os.ReadFile(path)
+	raw, _ := textfile.Read(path)
 	if len(bytes.TrimSpace(raw)) == 0 {
 		return nil
 	}

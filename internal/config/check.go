@@ -2,18 +2,19 @@ package config
 
 import (
 	"bytes"
-	"crypto/tls"
+	"cmp"
 	"crypto/x509"
 	"errors"
 	"fmt"
 	"maps"
 	"net/netip"
-	"os"
 	"slices"
 	"strings"
 
+	"github.com/pullonce/pullonce/internal/auth"
 	"github.com/pullonce/pullonce/internal/farm/trust/token"
 	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/internal/support/textfile"
 	"github.com/pullonce/pullonce/node"
 )
 
@@ -32,6 +33,7 @@ func (l *loader) check() {
 	l.checkListeners()
 	l.checkUpstreams()
 	l.checkHosted()
+	l.checkHostedRules()
 }
 
 // reportf records a problem with the key at path, unless the key already has a parse error.
@@ -47,7 +49,7 @@ func checkReadable(path string) error {
 	if path == "" {
 		return errors.New("must not be empty")
 	}
-	_, err := os.ReadFile(path)
+	_, err := textfile.Read(path)
 	return err
 }
 
@@ -64,7 +66,7 @@ func (l *loader) checkPaths() {
 	if n.AdminTokenFile == "" {
 		return
 	}
-	if raw, err := os.ReadFile(n.AdminTokenFile); err != nil {
+	if raw, err := textfile.Read(n.AdminTokenFile); err != nil {
 		l.reportf("admin.token_file", "%v", err)
 	} else if len(bytes.TrimSpace(raw)) < minAdminToken {
 		l.reportf("admin.token_file",
@@ -102,7 +104,7 @@ func (l *loader) checkTLS() {
 	}
 
 	if t.Mode == node.TLSFiles && t.CertFile != "" && t.KeyFile != "" {
-		if _, err := tls.LoadX509KeyPair(t.CertFile, t.KeyFile); err != nil {
+		if _, err := textfile.KeyPair(t.CertFile, t.KeyFile); err != nil {
 			l.reportf("registry.tls.cert_file", "%v", err)
 		}
 	}
@@ -214,6 +216,13 @@ func (l *loader) checkUpstreams() {
 		u := upstreams[name]
 		prefix := "upstreams." + name + "."
 
+		for _, match := range u.Shared {
+			l.checkOmitsRegistry(prefix+"shared", name, match)
+		}
+		for _, c := range u.credentials {
+			l.checkOmitsRegistry(prefix+"credentials", name, c.match)
+		}
+
 		if u.username != "" && u.passwordFile == "" {
 			l.reportf(prefix+"username", "password_file is required when username is set")
 		}
@@ -230,14 +239,14 @@ func (l *loader) checkUpstreams() {
 			l.reportf(prefix+"key_file", "cert_file is required when key_file is set")
 		} else if cert != "" && key == "" {
 			l.reportf(prefix+"cert_file", "key_file is required when cert_file is set")
-		} else if _, err := tls.LoadX509KeyPair(cert, key); cert != "" && err != nil {
+		} else if _, err := textfile.KeyPair(cert, key); cert != "" && err != nil {
 			l.reportf(prefix+"cert_file", "%v", err)
 		}
 
 		if u.Client.CAFile == "" {
 			continue
 		}
-		if raw, err := os.ReadFile(u.Client.CAFile); err != nil {
+		if raw, err := textfile.Read(u.Client.CAFile); err != nil {
 			l.reportf(prefix+"ca_file", "%v", err)
 		} else if !x509.NewCertPool().AppendCertsFromPEM(raw) {
 			l.reportf(prefix+"ca_file", "%s contains no PEM-encoded certificates", u.Client.CAFile)
@@ -262,5 +271,17 @@ func (l *loader) checkHosted() {
 	if c := n.Replicas; c.MinCopies > c.Copies && !l.invalid["hosted.copies"] {
 		l.reportf("hosted.min_copies",
 			"%d is too large: must not exceed hosted.copies, which is %d", c.MinCopies, c.Copies)
+	}
+}
+
+// checkOmitsRegistry rejects a pattern that begins with the registry's name or address, which is not part of the path.
+func (l *loader) checkOmitsRegistry(key, registry string, match auth.Pattern) {
+	first, rest, _ := strings.Cut(match.String(), "/")
+	switch {
+	case first == "": // the rule has no pattern
+	case first == registry:
+		l.reportf(key, "the pattern %s matches nothing: omit the registry's name, as in %q", match, cmp.Or(rest, "*"))
+	case strings.Contains(first, ":"):
+		l.reportf(key, "the pattern %s matches nothing: omit the registry's address", match)
 	}
 }

@@ -98,7 +98,7 @@ func textField(target *string) field { return single(target, "text", anyText) }
 func pathField(target *string) field { return single(target, "path", anyText) }
 
 func rateField(target *int64) field {
-	return single(target, "bytes per second, or 0 for no limit", parseBytes)
+	return single(target, "bytes per second, or 0 for no limit", parseRate)
 }
 
 func shareField(target *diskShare) field {

@@ -9,6 +9,8 @@ import (
 	"strings"
 
 	"go.yaml.in/yaml/v4"
+
+	"github.com/pullonce/pullonce/internal/support/textfile"
 )
 
 const maxFileBytes = 1 << 20
@@ -43,7 +45,7 @@ func readLimited(path string) ([]byte, error) {
 	}
 	defer func() { _ = f.Close() }()
 
-	raw, err := io.ReadAll(io.LimitReader(f, maxFileBytes+1))
+	raw, err := io.ReadAll(io.LimitReader(textfile.NewReader(f), maxFileBytes+1))
 	if err == nil && len(raw) > maxFileBytes {
 		err = fmt.Errorf("file is larger than %s", formatBytes(maxFileBytes))
 	}
@@ -160,6 +162,9 @@ func (l *loader) entry(at origin, prefix, name string, value *yaml.Node) {
 // and leaves the setting unchanged.
 func (l *loader) setNode(at origin, k *Key, value *yaml.Node) {
 	if k.field.rules != nil {
+		if before, isSet := l.origins[k.Path]; isSet { // once with dots and once nested
+			l.problems.add(at, k.Path, fmt.Sprintf("is already set on line %d", before.line))
+		}
 		l.origins[k.Path] = at
 		for _, e := range k.field.rules(value) {
 			at.line = e.line
@@ -178,7 +183,22 @@ func (l *loader) setNode(at origin, k *Key, value *yaml.Node) {
 		return
 	}
 
+	if k.field.isList {
+		texts = splitItems(texts)
+	}
 	l.set(at, k, texts)
+}
+
+// splitItems splits list items at commas, as in a flag. It keeps an empty item, so that the key's parser can reject it.
+func splitItems(items []string) (split []string) {
+	for _, item := range items {
+		if parts := splitList(item); len(parts) > 0 {
+			split = append(split, parts...)
+		} else {
+			split = append(split, item)
+		}
+	}
+	return split
 }
 
 // scalars returns the values of a YAML scalar or list of scalars. Any other node is an error.

@@ -4,6 +4,9 @@ import (
 	"errors"
 	"net/url"
 	"path"
+	"regexp"
+	"slices"
+	"strings"
 	"time"
 
 	"github.com/pullonce/pullonce/internal/auth"
@@ -56,12 +59,47 @@ func retentionSyntax() ruleSyntax[hosted.Rule] {
 	}
 }
 
-// tagPattern checks that text is a pattern for path.Match, and returns it unchanged.
+// tagGlob matches a glob that consists of wildcards and the characters of a tag. No tag matches anything else, such as
+// a list or a regular expression. The shell's [!v] is excluded too, because path.Match reads it as "! or v".
+var tagGlob = regexp.MustCompile(`^(([\w*?]|\[[^!][^]]*\])(\\?[.-])*)+$`)
+
+// tagPattern checks that text is a pattern for path.Match that can match a tag, and returns it unchanged.
 func tagPattern(text string) (string, error) {
-	if _, err := path.Match(text, ""); err != nil || text == "" {
-		return "", errors.New("invalid tag pattern: expected a glob such as pr-* or v[0-9]*")
+	if _, err := path.Match(text, ""); err != nil || !tagGlob.MatchString(text) {
+		return "", errors.New("invalid tag pattern: expected one glob such as pr-*, v[0-9]* or [^v]*, " +
+			"not a list, a negation or a regular expression")
 	}
 	return text, nil
+}
+
+// checkHostedRules rejects rules that can never apply. Such a retention rule would leave the images that it was meant
+// to keep to another rule, which may delete them.
+func (l *loader) checkHostedRules() {
+	n := l.settings.Node
+	for _, rule := range n.Rollout.OnPush {
+		l.checkOmitsRegistry("hosted.on_push", n.Hosted.Prefix, rule.Match)
+	}
+
+	for i, rule := range n.Hosted.Retention {
+		l.checkOmitsRegistry("hosted.retention", n.Hosted.Prefix, rule.Match)
+
+		j := slices.IndexFunc(n.Hosted.Retention[:i], func(earlier hosted.Rule) bool { return covers(earlier, rule) })
+		if j >= 0 {
+			l.reportf("hosted.retention", "rule %d never applies, because rule %d matches all its tags first: "+
+				"put the more specific rule first", i+1, j+1)
+		}
+	}
+}
+
+var globClass = regexp.MustCompile(`\[.*?\]`)
+
+// covers reports whether a matches every tag that b matches. It returns false if in doubt.
+func covers(a, b hosted.Rule) bool {
+	// Matching b's pattern as text is conclusive if a has no wildcard other than the asterisk.
+	isWider, _ := path.Match(a.Tags, globClass.ReplaceAllString(b.Tags, "?"))
+	isWider = isWider && !strings.ContainsAny(a.Tags, "?[")
+
+	return a.Match.Match(b.Match.String()) && (a.Tags == b.Tags || isWider)
 }
 
 func onPushSyntax() ruleSyntax[rollout.PushRule] {

@@ -74,6 +74,15 @@ func parseBytes(text string) (int64, error) {
 	return 0, fmt.Errorf("%q is not a valid size: expected a number with a unit, such as 64MiB or 100GB", text)
 }
 
+// parseRate parses a number of bytes per second. It rejects units with a lowercase b, which usually means bits.
+func parseRate(text string) (int64, error) {
+	if strings.Contains(text, "b") {
+		return 0, fmt.Errorf("%q is not a valid rate: a lowercase b means bits, but rates are in bytes per second, "+
+			"such as 12.5MB for 100 Mbit/s", text)
+	}
+	return parseBytes(text)
+}
+
 // A diskShare is a size expressed either in bytes or as a percentage of the disk. At most one field is nonzero.
 type diskShare struct {
 	bytes   int64
@@ -285,7 +294,7 @@ func farmListenAddress(text string) (string, error) {
 
 // hostName parses a host name without a port and converts it to lower case.
 func hostName(text string) (string, error) {
-	isInvalid := func(r rune) bool { return r <= ' ' || r == ':' || r == '/' || r == 0x7f }
+	isInvalid := func(r rune) bool { return r <= ' ' || r == 0x7f || strings.ContainsRune(":/,;", r) }
 	if text == "" || strings.ContainsFunc(text, isInvalid) {
 		return "", fmt.Errorf("%q is not a valid host name: it must not contain a port, path or space", text)
 	}
@@ -325,7 +334,7 @@ func seedAddress(text string) (string, error) {
 		host, port, err = net.SplitHostPort(text + ":" + strconv.Itoa(gossip.DefaultPort))
 	}
 	number, badPort := strconv.ParseUint(port, 10, 16)
-	if err != nil || badPort != nil || number == 0 || host == "" || strings.ContainsAny(host, "/\\@%") ||
+	if err != nil || badPort != nil || number == 0 || host == "" || strings.ContainsAny(host, "/\\@%,;") ||
 		strings.ContainsFunc(host, unicode.IsControl) || strings.ContainsFunc(host, unicode.IsSpace) {
 		return "", fmt.Errorf("%q is not a valid node address: expected host:port, such as 10.0.0.11:5946", text)
 	}

@@ -15,6 +15,7 @@ import (
 
 	"github.com/pullonce/pullonce/internal/auth"
 	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/internal/support/textfile"
 )
 
 // A Secret is a password or token. It is formatted as "[secret]", so that logs and messages do not show it.
@@ -202,7 +203,7 @@ func readCredentialFile(path string) ([]byte, error) {
 	}
 	defer func() { _ = f.Close() }()
 
-	raw, err := io.ReadAll(io.LimitReader(f, maxCredentialFile+1))
+	raw, err := io.ReadAll(io.LimitReader(textfile.NewReader(f), maxCredentialFile+1))
 	if err == nil && len(raw) > maxCredentialFile {
 		err = fmt.Errorf("%s exceeds the limit of %d bytes", path, maxCredentialFile)
 	}

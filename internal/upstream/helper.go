@@ -69,7 +69,7 @@ func isHelperName(name string) bool {
 //
 //   - JSON credentials: {"username":"robot","password":"…"}
 //   - a JSON token: {"token":"…"}
-//   - a token as plain text
+//   - a token or password as one line of text
 //
 // JSON output may include an "expiry" field, such as "2026-01-02T15:04:05Z". A token is used as the password for user.
 // If user is empty, the token is sent to the registry as a Bearer token.
@@ -97,9 +97,12 @@ func (p execSource) Credentials(ctx context.Context) (Credentials, error) {
 	return creds, nil
 }
 
+// jsonObjectStart distinguishes a JSON object, which may be malformed, from a password that begins with a brace.
+var jsonObjectStart = regexp.MustCompile(`^\{\s*["}]`)
+
 // parse parses the program's output. Errors omit the output because it is secret.
 func (p execSource) parse(text string) (Credentials, error) {
-	if !strings.HasPrefix(text, "{") {
+	if !jsonObjectStart.MatchString(text) {
 		return p.fromToken(text)
 	}
 
@@ -108,7 +111,10 @@ func (p execSource) parse(text string) (Credentials, error) {
 		Expiry                    time.Time
 	}
 	if json.Unmarshal([]byte(text), &output) != nil {
-		return Credentials{}, fmt.Errorf("invalid JSON")
+		return Credentials{}, errors.New("invalid JSON: " + jsonAdvice)
+	}
+	if output.Username == "" && output.Token == "" {
+		return Credentials{}, errors.New("the JSON object contains neither a username nor a token: " + jsonAdvice)
 	}
 
 	creds := Credentials{Username: output.Username, Password: Secret(output.Password)}
@@ -123,12 +129,19 @@ func (p execSource) parse(text string) (Credentials, error) {
 	return creds, nil
 }
 
+const jsonAdvice = `print the credentials as {"username":"...","password":"..."}`
+
 func (p execSource) fromToken(token string) (Credentials, error) {
 	switch {
-	case !validToken(token):
-		return Credentials{}, fmt.Errorf("the program's output contains neither a username nor a token")
+	case token == "":
+		return Credentials{}, errors.New("the program's output contains neither a username nor a token")
+	case strings.ContainsAny(token, "\r\n"):
+		return Credentials{}, errors.New("the program printed more than one line: print only the token or password")
 	case p.user != "":
 		return Credentials{Username: p.user, Password: Secret(token)}, nil
+	case !validToken(token) || strings.HasPrefix(token, "{"):
+		return Credentials{}, errors.New("the program's output is neither JSON nor a bearer token, which must be " +
+			"ASCII without spaces: if it is a password, set username in the rule")
 	}
 	return Credentials{Token: Secret(token)}, nil
 }

@@ -97,6 +97,20 @@ func TestCredentialSourcesReadSupportedFormats(t *testing.T) {
 		},
 		"program prints token":    {upstream.Exec("", "echo", "abc"), upstream.Credentials{Token: "abc"}},
 		"program prints password": {upstream.Exec("ann", "echo", password), ann},
+		"program prints passphrase": {
+			upstream.Exec("ann", "echo", "{Grüße aus Köln}"),
+			upstream.Credentials{Username: "ann", Password: "{Grüße aus Köln}"},
+		},
+		"password file with byte order mark": {
+			upstream.PasswordFile("ann", write(t, "p", "\ufeff"+password+"\r\n")), ann,
+		},
+		"password file in UTF-16": {
+			upstream.PasswordFile("ann", write(t, "p", "\xff\xfe\xf6\x00\n\x00")),
+			upstream.Credentials{Username: "ann", Password: "ö"},
+		},
+		"Docker config with byte order mark": {
+			config("\ufeff" + `{"auths":{"registry.test":{"auth":"` + auth + `"}}}`), ann,
+		},
 	} {
 		if got, err := row.source.Credentials(t.Context()); err != nil || got != row.want {
 			t.Errorf("%s: Credentials() = %#v, %v; want %#v", name, got, err, row.want)
@@ -139,7 +153,9 @@ func TestCredentialSourceErrorsOmitSecrets(t *testing.T) {
 		"missing program":              {upstream.Exec("", "/nowhere/program", password), "/nowhere/program"},
 		"program prints nothing":       {upstream.Exec("", "true", password), "neither"},
 		"program prints invalid JSON":  {upstream.Exec("", "echo", `{"username":"`+password), "invalid JSON"},
-		"program prints several words": {upstream.Exec("", "echo", "it is "+password), "neither"},
+		"program prints several words": {upstream.Exec("", "echo", "it is "+password), "set username"},
+		"program prints several lines": {upstream.Exec("ann", "echo", "warning\n"+password), "more than one line"},
+		"program prints other JSON":    {upstream.Exec("ann", "echo", `{"key":"`+password+`"}`), "JSON object"},
 	} {
 		got, err := row.source.Credentials(t.Context())
 		if err == nil || !strings.Contains(err.Error(), row.want) || got != (upstream.Credentials{}) {

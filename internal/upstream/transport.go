@@ -7,11 +7,12 @@ import (
 	"fmt"
 	"log/slog"
 	"net/http"
-	"os"
 	"strings"
 	"time"
 
 	"golang.org/x/net/http/httpproxy"
+
+	"github.com/pullonce/pullonce/internal/support/textfile"
 )
 
 // maxHeaderBytes limits the size of response headers. A signed CDN URL in a Location header takes a few KiB.
@@ -38,7 +39,7 @@ func newTransports(cfg Config, guard *addressGuard, hostCAs *x509.CertPool) (*tr
 		return &transports{plain, plain, roots}, nil
 	}
 
-	certificate, err := tls.LoadX509KeyPair(cfg.CertFile, cfg.KeyFile)
+	certificate, err := textfile.KeyPair(cfg.CertFile, cfg.KeyFile)
 	if err != nil {
 		return nil, fmt.Errorf("read cert_file and key_file: %w", err)
 	}
@@ -132,7 +133,7 @@ func withCAFile(hostCAs *x509.CertPool, file string) (*x509.CertPool, error) {
 		return hostCAs, nil
 	}
 
-	pem, err := os.ReadFile(file)
+	pem, err := textfile.Read(file)
 	if err != nil {
 		return nil, fmt.Errorf("read ca_file: %w", err)
 	}
@@ -169,7 +170,7 @@ func ReadHostCAs(bundle string) *x509.CertPool {
 	}
 
 	for _, file := range files {
-		if pem, err := os.ReadFile(file); err == nil {
+		if pem, err := textfile.Read(file); err == nil {
 			pool.AppendCertsFromPEM(pem)
 		}
 	}

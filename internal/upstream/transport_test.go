@@ -105,6 +105,23 @@ func TestTLSReloadsRenewedCA(t *testing.T) {
 	}
 }
 
+func TestCAFileWithByteOrderMark(t *testing.T) {
+	registry := startRenewingRegistry(t)
+	caFile := filepath.Join(t.TempDir(), "ca.pem")
+	registry.renew(t, caFile)
+	certificate, err := os.ReadFile(caFile)
+	if err != nil {
+		t.Fatal(err)
+	}
+
+	c := client(t, registry.url, func(cfg *upstream.Config) {
+		cfg.CAFile = write(t, "ca.pem", "\ufeff"+string(certificate))
+	})
+	if err := read(t.Context(), c, repo, digestOf(nil)); err != nil {
+		t.Errorf("download returned %v; want success", err)
+	}
+}
+
 func TestTLSErrorNotRetriedIfCAsUnchanged(t *testing.T) {
 	registry := startRenewingRegistry(t)
 	caFile := filepath.Join(t.TempDir(), "ca.pem")

@@ -16,6 +16,7 @@ import (
 	"unicode/utf8"
 
 	"github.com/pullonce/pullonce/internal/admin/adminapi"
+	"github.com/pullonce/pullonce/internal/support/textfile"
 )
 
 // isStrict reports whether unknown parameters and fields in r are errors. Ignoring a misspelled option could cause an
@@ -85,7 +86,7 @@ const maxBodyBytes = 4 << 20
 
 // readSmallBody returns the body of r. A body longer than maxBodyBytes is an error.
 func readSmallBody(r *http.Request) ([]byte, error) {
-	body, err := io.ReadAll(io.LimitReader(r.Body, maxBodyBytes+1))
+	body, err := io.ReadAll(io.LimitReader(textfile.NewReader(r.Body), maxBodyBytes+1))
 	if err != nil {
 		return nil, fmt.Errorf("read request: %w", err)
 	}

@@ -66,6 +66,18 @@ func TestJoinWaitsForTokenFile(t *testing.T) {
 	})
 }
 
+func TestTokenFileInUTF16(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		h := newHost(t, token.Token{}, "10.0.0.1:5946")
+		characters := strings.Split(token.NewSecret().ServerToken().Text()+"\r\n", "")
+		h.writeToken("\xff\xfe" + strings.Join(characters, "\x00") + "\x00")
+
+		if err := h.open().Joined(); err != nil {
+			t.Errorf("Joined() = %v; want nil", err)
+		}
+	})
+}
+
 func TestInvalidTokenFileDoesNotChangeFarm(t *testing.T) {
 	_, address, secret := newFarm(t)
 	for _, tok := range []token.Token{secret.ServerToken(), newAgentToken(secret)} {

@@ -7,11 +7,11 @@ import (
 	"fmt"
 	"io/fs"
 	"log/slog"
-	"os"
 	"time"
 
 	"github.com/pullonce/pullonce/internal/farm/trust/token"
 	"github.com/pullonce/pullonce/internal/support/sleep"
+	"github.com/pullonce/pullonce/internal/support/textfile"
 )
 
 const tokenPollInterval = time.Second
@@ -55,7 +55,7 @@ func (t *Trust) readTokenFile() token.Token {
 		return token.Token{}
 	}
 
-	raw, err := os.ReadFile(t.cfg.TokenFile)
+	raw, err := textfile.Read(t.cfg.TokenFile)
 	if errors.Is(err, fs.ErrNotExist) {
 		err = nil
 	}
