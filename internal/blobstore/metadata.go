@@ -37,8 +37,8 @@ type metadata struct {
 	Size      int64            `json:"size"`
 	MediaType string           `json:"media_type,omitempty"`
 	Origin    oci.Repository   `json:"origin,omitzero"`
-	Hosted    bool             `json:"hosted,omitempty"`
-	RepoLinks []oci.Repository `json:"links,omitempty"` // repositories through which the blob may be read, sorted
+	Hosted    bool             `json:"hosted,omitempty"` // packaging/scripts/postrm searches for this field
+	RepoLinks []oci.Repository `json:"links,omitempty"`  // repositories through which the blob may be read, sorted
 
 	unknown string // unrecognized JSON fields, preserved for forward compatibility
 }

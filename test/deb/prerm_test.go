@@ -19,12 +19,16 @@ p2pctl() { :; }; docker() { :; }; command() { false; }; timeout() { false; }; sy
 `
 	script, err := os.ReadFile(filepath.Join(root, "packaging/scripts/prerm"))
 	check(t, err)
-	relative := strings.NewReplacer("/etc/", "etc/", "/run/", "run/", "/var/", "var/").Replace(string(script))
 
-	cmd := exec.Command("sh", "-c", mocks+prepare+"\n"+relative, "prerm", "remove")
+	cmd := exec.Command("sh", "-c", mocks+prepare+"\n"+relativePaths(string(script)), "prerm", "remove")
 	cmd.Dir = t.TempDir()
 	out, err := cmd.CombinedOutput()
 	return string(out), err
+}
+
+// relativePaths makes a script use the working directory as its root directory.
+func relativePaths(script string) string {
+	return strings.NewReplacer("/etc/", "etc/", "/run/", "run/", "/var/", "var/").Replace(script)
 }
 
 func TestPrermAbortsIfDockerSetupCannotBeUndone(t *testing.T) {
@@ -66,9 +70,32 @@ func TestPrermDisablesUnitsOnlyOnRPMRemoval(t *testing.T) {
 	}
 }
 
-func TestPrermWarnsIfDrainFails(t *testing.T) {
-	if out, err := runPrerm(t, ""); err != nil || !strings.Contains(out, "a purge deletes") {
-		t.Errorf("prerm returned %v with output %q; want a warning that a purge deletes the images", err, out)
+func TestPurgeKeepsPushedImagesUnlessDrained(t *testing.T) {
+	postrm, err := os.ReadFile(filepath.Join(root, "packaging/scripts/postrm"))
+	check(t, err)
+	t.Setenv("POSTRM", relativePaths(string(postrm)))
+	const setUp = `mkdir -p var/lib/p2pd data etc/p2pd; touch etc/p2pd/token
+trap 'set -- purge; eval "$POSTRM"; find var etc -name p2pd -printf "kept %p\n"' EXIT
+`
+	const pushed = `echo '{"size":1,"hosted":true}' >`
+	const inDefaultDir = pushed + "var/lib/p2pd/a.meta;"
+
+	for prepare, want := range map[string]bool{
+		"":           false,
+		inDefaultDir: true,
+		inDefaultDir + "touch var/lib/p2pd.drained":                           true, // left by an earlier removal
+		inDefaultDir + "systemctl() { [ $1 != --quiet ]; }; timeout() { :; }": true, // p2pd is stopped
+		inDefaultDir + "timeout() { :; }":                                     false,
+
+		pushed + `data/a.meta; echo 'data_dir: "data" # large disk' >etc/p2pd/p2pd.yaml`: true,
+	} {
+		out, err := runPrerm(t, setUp+prepare)
+		check(t, err)
+		for _, text := range []string{"kept var/lib/p2pd", "kept etc/p2pd", "run: rm -r"} {
+			if strings.Contains(out, text) != want {
+				t.Errorf("purge after %q printed %q; want it to contain %q: %t", prepare, out, text, want)
+			}
+		}
 	}
 }
 
