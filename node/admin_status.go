@@ -165,11 +165,17 @@ func hasPushedContent(v catalog.View) bool {
 	return len(first) > 0 && (!strings.HasPrefix(first[0], oci.ImportPaths) || len(v.Repositories(afterImports, 1)) > 0)
 }
 
-// hostedAlarms returns alarms for catalog or permission problems that affect this server's hosted images.
+// hostedAlarms returns alarms for catalog, retention or permission problems that affect this server's hosted images.
 func (n *Node) hostedAlarms() []string {
 	var alarms []string
 	if id := n.catalog.ID(); n.server && id != "" {
 		if err := n.guard.Check(id); err != nil {
+			alarms = append(alarms, err.Error())
+		}
+	}
+
+	if n.server && n.catalog.Status().Leader == n.id {
+		if err := n.hosted.CheckRules(n.catalog.Local()); err != nil {
 			alarms = append(alarms, err.Error())
 		}
 	}

@@ -40,6 +40,7 @@ func (n *Node) openGossip(self member.Member) (err error) {
 	cfg.PeerAddr = self.PeerAddr
 	cfg.Version = n.cfg.Version
 	cfg.Egress = n.cfg.Egress != EgressNo
+	cfg.Retention = n.cfg.Hosted.RulesHash()
 	cfg.Key = n.trust.GossipKey()
 	cfg.TLSHandler = n.trust.ServeJoin
 	cfg.Blocked = n.trust.Blocks

@@ -45,6 +45,7 @@ func (n *Node) attachHosted() error {
 		Store:     n.store,
 		Catalog:   n.catalog,
 		Replicas:  n.replicas,
+		Members:   n.gossip.Members,
 		Ready:     n.directory.waitJoined,
 		RepoLinks: mirror.NewRepoLinks(n.upstreams, n.tracker),
 	}, n.log)

@@ -4,8 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"log/slog"
-	"time"
 
 	"github.com/pullonce/pullonce/internal/catalog"
 	"github.com/pullonce/pullonce/internal/hosted/replicas"
@@ -113,64 +111,4 @@ func withoutOtherRepoLinks(unused []catalog.UnusedRepoLink) []oci.Digest {
 		}
 	}
 	return out
-}
-
-// collectLoop runs Retain and Collect every Config.CollectInterval until ctx is done, logging any errors. It skips
-// runs while this node is not the catalog leader or collection is paused. If CollectInterval is 0, it returns
-// immediately.
-func (r *Registry) collectLoop(ctx context.Context) {
-	if r.cfg.CollectInterval == 0 {
-		return
-	}
-
-	tick := time.NewTicker(r.cfg.CollectInterval)
-	defer tick.Stop()
-	for {
-		select {
-		case <-ctx.Done():
-			return
-		case <-tick.C:
-		}
-
-		status := r.catalog.Status()
-		if status.Leader != r.cfg.Node || r.CollectionPaused(ctx) {
-			continue
-		}
-
-		r.retainOnSchedule(ctx)
-		c, err := r.collect(ctx, false, status.Catalog)
-		if err != nil {
-			r.log.Warn("garbage collection of hosted content did not complete", slog.Any("error", err))
-			continue
-		}
-		r.log.Info("garbage collection of hosted content completed", slog.Int("links", len(c.RepoLinks)),
-			slog.Int("servers", len(c.Servers)))
-	}
-}
-
-const (
-	// collectAfter is the catalog setting that suspends scheduled collections until the given RFC 3339 time.
-	collectAfter = "collect_after"
-	// collectionPause is how long scheduled collections are suspended after a catalog is restored.
-	collectionPause = 7 * 24 * time.Hour
-)
-
-// CollectionPause returns a catalog setting that suspends scheduled garbage collection across the farm for a week.
-// Direct calls to Collect are not affected.
-//
-// The setting is added to a restored catalog, which may not reference every blob that is still needed. The pause gives
-// an operator time to notice missing images.
-func CollectionPause() catalog.Setting {
-	return catalog.Setting{Key: collectAfter, Value: []byte(time.Now().Add(collectionPause).UTC().Format(time.RFC3339))}
-}
-
-// CollectionPaused reports whether scheduled collections are paused. It also returns true when the catalog cannot be
-// read.
-func (r *Registry) CollectionPaused(ctx context.Context) bool {
-	text, err := r.catalog.Setting(ctx, collectAfter, false)
-	if err != nil || len(text) == 0 {
-		return err != nil
-	}
-	after, err := time.Parse(time.RFC3339, string(text))
-	return err == nil && time.Now().Before(after)
 }

@@ -58,6 +58,17 @@ func readPushes(settings []catalog.Setting) []pushRecord {
 	return pushes
 }
 
+// pushedDigests returns the manifests in the push history of all repositories, except for imports of upstream images.
+func pushedDigests(v catalog.View) map[oci.Digest]bool {
+	pushed := map[oci.Digest]bool{}
+	for _, p := range readPushes(slices.Collect(v.Settings(pushKeys, ""))) {
+		if !strings.HasPrefix(p.key, pushKeys+oci.ImportPaths) {
+			pushed[p.Digest] = true
+		}
+	}
+	return pushed
+}
+
 // RecordPush adds a push to the history. If the write fails, it logs the error and drops the record. It must be called
 // on the leader; see catalog.Observer.
 func (r *Registry) RecordPush(ctx context.Context, put catalog.PutManifest, index uint64, node, user string) {

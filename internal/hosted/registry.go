@@ -10,6 +10,7 @@ import (
 	"github.com/pullonce/pullonce/internal/auth"
 	"github.com/pullonce/pullonce/internal/blobstore"
 	"github.com/pullonce/pullonce/internal/catalog"
+	"github.com/pullonce/pullonce/internal/farm/member"
 	"github.com/pullonce/pullonce/internal/hosted/replicas"
 	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/internal/support/lru"
@@ -58,6 +59,7 @@ type Catalog interface {
 type writer interface {
 	Apply(ctx context.Context, creds auth.Credential, action catalog.Action) (catalog.Result, error)
 	Index(ctx context.Context) (uint64, error)
+	Latest(ctx context.Context) (catalog.View, error)
 }
 
 type resolver interface {
@@ -107,6 +109,8 @@ type Deps struct {
 	Catalog   Catalog
 	Replicas  *replicas.Replicator
 	RepoLinks RepoLinks
+	// Members returns the members of the farm.
+	Members func() []member.Member
 	// Ready blocks until the ring is available on this node, or until ctx is done.
 	Ready func(ctx context.Context) error
 }
@@ -118,6 +122,7 @@ type Registry struct {
 	catalog   Catalog
 	replicas  *replicas.Replicator
 	repoLinks RepoLinks
+	members   func() []member.Member
 	ready     func(ctx context.Context) error
 	log       *slog.Logger
 
@@ -137,6 +142,7 @@ func New(cfg Config, deps Deps, log *slog.Logger) *Registry {
 		catalog:     deps.Catalog,
 		replicas:    deps.Replicas,
 		repoLinks:   deps.RepoLinks,
+		members:     deps.Members,
 		ready:       deps.Ready,
 		log:         log,
 		unpublished: lru.New[string, receivedBlob](maxUnpublished, unpublishedTTL),

@@ -149,6 +149,7 @@ func newRegistry(t *testing.T, retention ...hosted.Rule) (*hosted.Registry, *far
 		Catalog:   f,
 		Replicas:  replicator,
 		RepoLinks: noLinks{},
+		Members:   f.Members,
 		Ready: func(context.Context) error {
 			return nil
 		},

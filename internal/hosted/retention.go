@@ -10,6 +10,7 @@ import (
 	"path"
 	"slices"
 	"strings"
+	"sync"
 	"time"
 
 	"github.com/pullonce/pullonce/internal/auth"
@@ -48,6 +49,16 @@ func DefaultRule() Rule {
 	return Rule{Tags: "*", KeepTags: KeepAll, KeepDigests: KeepAll, KeepPulledWithin: 7 * 24 * time.Hour}
 }
 
+func (r Rule) matches(repository, tag string) bool {
+	ok, _ := path.Match(r.Tags, tag)
+	return ok && r.Match.Match(repository)
+}
+
+// ruleIndex returns the index of the retention rule that applies to a tag, or -1.
+func (c Config) ruleIndex(repository, tag string) int {
+	return slices.IndexFunc(c.Retention, func(rule Rule) bool { return rule.matches(repository, tag) })
+}
+
 // pullPrecision returns the minimum interval between recorded pulls of a manifest.
 func (c Config) pullPrecision() time.Duration {
 	precision := maxPullPrecision
@@ -63,7 +74,7 @@ func (c Config) pullPrecision() time.Duration {
 // outdated history records. Blobs remain until Collect runs. If dryRun is true, nothing is changed.
 //
 // Retain must be called on the catalog leader. It processes each repository atomically with respect to pushes and pins.
-// On error, some removals may have been applied.
+// It returns imageapi.ErrRefused if CheckRules fails. After other errors, some removals may have been applied.
 func (r *Registry) Retain(ctx context.Context, dryRun bool) (out imageapi.Retention, err error) {
 	v, err := r.catalog.Content(ctx)
 	if err != nil {
@@ -74,6 +85,11 @@ func (r *Registry) Retain(ctx context.Context, dryRun bool) (out imageapi.Retent
 		return out, err
 	}
 
+	if err := r.CheckRules(v); err != nil {
+		return out, fmt.Errorf("%w: %w", imageapi.ErrRefused, err)
+	}
+
+	everPushed := sync.OnceValue(func() map[oci.Digest]bool { return pushedDigests(v) })
 	var decisions []imageapi.Decision
 	for _, name := range v.Repositories("", math.MaxInt) {
 		if _, isImport := oci.ImportedAt(name); isImport {
@@ -86,10 +102,10 @@ func (r *Registry) Retain(ctx context.Context, dryRun bool) (out imageapi.Retent
 			return out, err
 		}
 
-		s := r.selectKept(v, name, now)
+		s := r.selectKept(v, name, now, everPushed)
 		if !dryRun && len(s.actions()) > 0 {
 			err := r.transact(ctx, func(v catalog.View) ([]catalog.Action, error) {
-				s = r.selectKept(v, name, now)
+				s = r.selectKept(v, name, now, everPushed)
 				return s.actions(), nil
 			})
 			if err != nil {
@@ -150,8 +166,11 @@ type selection struct {
 	decisions   []imageapi.Decision
 }
 
-// selectKept determines which tags and manifests to retain, without modifying the repository.
-func (r *Registry) selectKept(v catalog.View, repository string, now time.Time) *selection {
+// selectKept determines which tags and manifests to retain, without modifying the repository. everPushed returns
+// the result of pushedDigests.
+func (r *Registry) selectKept(
+	v catalog.View, repository string, now time.Time, everPushed func() map[oci.Digest]bool,
+) *selection {
 	s := &selection{
 		graph:    newGraph(v, r.repository(repository)),
 		cfg:      r.cfg,
@@ -187,10 +206,12 @@ func (r *Registry) selectKept(v catalog.View, repository string, now time.Time) 
 	s.addRunning(v)
 	s.keepPinned()
 	s.keepTags()
+	s.keepDeletedTags()
 	for _, d := range s.warm {
 		s.keep(d, "is warm or running")
 	}
 	s.keepRollbackTargets(v)
+	s.keepOutsideReferrers(v, everPushed)
 	s.keepDigests()
 	s.keepParts()
 
@@ -227,10 +248,8 @@ func (s *selection) isUsable(d oci.Digest) bool {
 
 // ruleFor returns the first rule that matches tag, or nil. An empty tag stands for untagged images.
 func (s *selection) ruleFor(tag string) *Rule {
-	for i, rule := range s.cfg.Retention {
-		if ok, _ := path.Match(rule.Tags, tag); ok && rule.Match.Match(s.repo.Path) {
-			return &s.cfg.Retention[i]
-		}
+	if i := s.cfg.ruleIndex(s.repo.Path, tag); i >= 0 {
+		return &s.cfg.Retention[i]
 	}
 	return nil
 }
@@ -286,6 +305,47 @@ func (s *selection) keepTags() {
 	}
 }
 
+// keepDeletedTags lets a deleted tag protect its remaining versions for as long as keep_tags would have retained the
+// tag. Otherwise, removing a faulty image, which deletes its tag, would also remove the good versions before it.
+// Deleted tags never displace existing tags.
+func (s *selection) keepDeletedTags() {
+	deleted := s.deletedTags()
+	existing := slices.DeleteFunc(slices.Clone(s.tags), func(t catalog.Tag) bool { return !subjectOfTag(t).IsZero() })
+	tags := slices.Concat(existing, deleted)
+	slices.SortStableFunc(tags, func(a, b catalog.Tag) int { return cmp.Compare(b.Index, a.Index) })
+
+	newer := map[*Rule]int{}
+	for _, t := range tags {
+		rule := s.ruleFor(t.Name)
+		if isDeleted := t.Digest.IsZero(); isDeleted && rule != nil && newer[rule] < rule.KeepTags {
+			s.keptTags[t.Name] = "was deleted recently"
+		}
+		newer[rule]++
+	}
+}
+
+// deletedTags returns the tags that no longer exist but still have versions. Each has the log index of its last push,
+// and no digest.
+func (s *selection) deletedTags() (tags []catalog.Tag) {
+	pending := map[string]bool{}
+	for _, image := range s.versions() {
+		pending[image.Tag] = true
+	}
+	for _, t := range s.tags {
+		delete(pending, t.Name)
+	}
+
+	for _, p := range s.pushes {
+		for _, name := range p.Tags {
+			if pending[name] {
+				delete(pending, name)
+				tags = append(tags, catalog.Tag{Name: name, Index: p.index})
+			}
+		}
+	}
+	return tags
+}
+
 // keepRollbackTargets retains the last keptPins distinct, usable digests in each tag's pin history.
 func (s *selection) keepRollbackTargets(v catalog.View) {
 	prefix := state.PinHistoryKeys + s.repo.String() + ":"
@@ -299,6 +359,23 @@ func (s *selection) keepRollbackTargets(v catalog.View) {
 				kept[pin.Digest] = true
 				s.keep(pin.Digest, "was recently pinned as "+strings.TrimPrefix(setting.Key, prefix))
 			}
+		}
+	}
+}
+
+// keepOutsideReferrers retains untagged referrers whose subject is not in the repository, such as signatures in a
+// COSIGN_REPOSITORY. The subject may be an upstream image, so the rules apply to a referrer only if its subject was
+// pushed to the farm and is no longer in any repository.
+func (s *selection) keepOutsideReferrers(v catalog.View, everPushed func() map[oci.Digest]bool) {
+	for _, image := range s.versions() {
+		subject := s.byDigest[image.Digest].Subject
+		if image.Tag != "" || subject.IsZero() || s.byDigest[subject] != nil {
+			continue
+		}
+
+		if v.Holds(subject) || !everPushed()[subject] {
+			s.keep(image.Digest, "may belong to an image in another repository")
+			s.isPart[image.Digest] = true // so that it does not count toward keep_digests
 		}
 	}
 }

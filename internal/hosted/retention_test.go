@@ -167,6 +167,46 @@ func TestRetentionKeepsPinnedPulledAndTaggedImages(t *testing.T) {
 	})
 }
 
+// With COSIGN_REPOSITORY, cosign 3 pushes signatures without tags to a repository that lacks their subjects.
+func TestRetentionKeepsReferrersOfImagesElsewhere(t *testing.T) {
+	withRetention(t, keepRule("*", 1, 1), func(p *repository) {
+		other := oci.Repository{Upstream: app.Upstream, Path: "other"}
+		imports := oci.ImportRepository(app.Upstream, oci.Repository{Upstream: "docker.io", Path: "library/app"})
+		sign := func(name string, repo oci.Repository) oci.Digest {
+			m := manifestOf(p.t, pushBlob(p.t, p.r, name))
+			if repo.Path != "" {
+				_, err := p.f.Apply(p.t.Context(), "", catalog.PutManifest{
+					Repository: repo.Path, Descriptor: oci.Descriptor{MediaType: m.MediaType, Digest: m.Digest, Size: 1},
+				})
+				p.must(err)
+			}
+			p.must(p.tryPut(name+".sig", oci.Manifest{Subject: &oci.Descriptor{Digest: m.Digest}}))
+			return m.Digest
+		}
+
+		p.must(p.r.DeleteManifest(p.t.Context(), other, sign("deleted", other)))
+		p.must(p.r.DeleteManifest(p.t.Context(), app, sign("deleted-here", app)))
+		p.push("old")
+		p.push("untagged")
+		sign("hosted", other)
+		sign("upstream", oci.Repository{})
+		p.must(p.r.DeleteManifest(p.t.Context(), imports, sign("imported", imports)))
+		p.must(p.tryPut("nested.sig", oci.Manifest{Subject: new(p.named["hosted.sig"])}))
+
+		p.retainLater("hosted.sig imported.sig nested.sig untagged upstream.sig")
+	})
+}
+
+func TestRetentionRemovesIndexThatListsItsSubject(t *testing.T) {
+	withRetention(t, keepRule("*", 1, 1), func(p *repository) {
+		p.push("child")
+		child := p.named["child"]
+		p.must(p.tryPut("cycle", oci.Manifest{Manifests: []oci.Descriptor{child}, Subject: &child}))
+		p.push("new")
+		p.retainLater("new")
+	})
+}
+
 func TestRetentionKeepsLatestAndRecentTags(t *testing.T) {
 	rule := keepRule("pr-*", 1, hosted.KeepAll)
 	rule.KeepPushedWithin = 10 * time.Second
@@ -432,4 +472,119 @@ func TestRemoveIndexThatListsItsSubject(t *testing.T) {
 		p.must(err)
 		p.checkManifests("1")
 	})
+}
+
+// retainLater waits until no image counts as recently pulled, and then calls checkRetain.
+func (p *repository) retainLater(want string) {
+	p.t.Helper()
+	time.Sleep(2 * time.Minute)
+	p.checkRetain(want)
+}
+
+func (p *repository) remove(name string) {
+	p.must(p.r.DeleteManifest(p.t.Context(), app, p.named[name].Digest))
+}
+
+func TestDeletedTagKeepsVersionsUntilDisplaced(t *testing.T) {
+	withRetention(t, keepRule("*", 2, 2), func(p *repository) {
+		for _, name := range []string{"v1", "v2", "v3", "bad"} {
+			p.push(name, "latest")
+		}
+		p.remove("bad")
+		p.retainLater("v2 v3")
+
+		p.push("a", "a")
+		p.retainLater("a v2 v3")
+
+		p.push("b", "b")
+		p.retainLater("a b")
+	})
+}
+
+func TestDeletedTagKeepsVersionsWithoutLastPush(t *testing.T) {
+	withRetention(t, keepRule("*", 2, 2), func(p *repository) {
+		p.push("good", "latest")
+		p.push("bad", "latest")
+		p.remove("bad")
+
+		// Retain deletes the record of the bad push once it is 90 days old.
+		pushes, err := p.f.Settings(p.t.Context(), "push/", false)
+		p.must(err)
+		_, err = p.f.Apply(p.t.Context(), "", catalog.SetSetting{Key: pushes[1].Key})
+		p.must(err)
+
+		p.retainLater("good")
+	})
+}
+
+func TestDeletedTagKeepsVersionsIfImageRemains(t *testing.T) {
+	withRetention(t, keepRule("*", 2, 2), func(p *repository) {
+		p.push("good", "latest")
+		p.push("bad", "latest", "build-2")
+		_, err := p.r.Remove(p.t.Context(), oci.Image{Repository: app, Tag: "latest"})
+		p.must(err)
+
+		p.retainLater("bad good")
+	})
+}
+
+func TestDeletedTagWithoutVersionsDisplacesNothing(t *testing.T) {
+	withRetention(t, keepRule("*", 2, 2), func(p *repository) {
+		p.push("good", "latest")
+		for _, tag := range []string{"latest", "pr-1", "pr-2"} {
+			p.push("bad-"+tag, tag)
+			p.remove("bad-" + tag)
+		}
+
+		p.retainLater("good")
+	})
+}
+
+func TestRetentionRejectsMisspelledRule(t *testing.T) {
+	keep := func(match, tags string) hosted.Rule {
+		rule := keepRule(tags, hosted.KeepAll, hosted.KeepAll)
+		rule.Match, _ = auth.ParsePattern(match)
+		return rule
+	}
+	general := keepRule("*", 1, 1)
+
+	for _, c := range []struct {
+		name       string
+		rules      []hosted.Rule
+		isRejected bool
+	}{
+		{"missing wildcard", []hosted.Rule{keep("team", "v*"), general}, true},
+		{"missing wildcard for all tags", []hosted.Rule{keep("team", "*"), general}, true},
+		{"extra wildcard", []hosted.Rule{keep("team/app/*", "v*"), general}, true},
+		{"regular expression", []hosted.Rule{keep("team/*", "v.*"), general}, true},
+		{"upper case", []hosted.Rule{keep("team/*", "V*"), general}, true},
+		{"correct", []hosted.Rule{keep("team/*", "v*"), general}, false},
+		{"version", []hosted.Rule{keep("team/*", "v1.*"), general}, false},
+		{"unused version", []hosted.Rule{keep("team/*", "v2.*"), general}, false}, // resembles v20.0
+		{"dot in use", []hosted.Rule{keep("team/*", "nightly.*"), general}, false},
+		{"unused tags", []hosted.Rule{keep("team/*", "hotfix-*"), general}, false},
+		{"unused repositories", []hosted.Rule{keep("other/*", "v*"), general}, false},
+		{"both spellings", []hosted.Rule{keep("team/app/*", "v*"), keep("team/app", "v*"), general}, false},
+		{"nothing at risk", []hosted.Rule{keep("team", "v*")}, false},
+	} {
+		t.Run(c.name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				r, f := newRegistry(t, c.rules...)
+				p := &repository{t, r, f, pushBlob(t, r, "config"), map[string]oci.Descriptor{}}
+				for _, tag := range []string{"v1.0", "v20.0", "nightly.1", "nightly"} {
+					p.push(tag, tag)
+				}
+
+				_, err := r.Retain(t.Context(), false)
+				if !c.isRejected {
+					p.must(err)
+					return
+				}
+				if !errors.Is(err, imageapi.ErrRefused) || !strings.Contains(err.Error(), "rule 1 ") {
+					t.Errorf("Retain() = %v; want ErrRefused for rule 1", err)
+				}
+				p.checkManifests("nightly nightly.1 v1.0 v20.0")
+			})
+		})
+	}
 }

@@ -295,6 +295,13 @@ func (o *Operator) Remove(ctx context.Context, q imageapi.Request) (out imageapi
 		return out, fmt.Errorf("cannot remove %s from the cache: %w", image, oci.ErrNotFound)
 	}
 
+	// Manifests are found by digest alone, so the operator may have omitted the hosted prefix.
+	isHosted, _ := o.deps.Hosted.Holds(ctx, image.Digest)
+	if isHosted && !images[0].Digest.IsZero() && !o.deps.Images.WasServed(ctx, image.Repository, image.Digest) {
+		return out, fmt.Errorf("%s: %w; a hosted or imported image has this digest: see p2pctl image inspect %s",
+			image, oci.ErrNotFound, image.Digest)
+	}
+
 	if _, err := o.commit(ctx, change{Kind: changeRemove, Images: []oci.Image{image}}); err != nil {
 		return out, err
 	}
@@ -316,6 +323,12 @@ func (o *Operator) Retain(ctx context.Context, dryRun bool) (imageapi.Retention,
 	if err := o.checkServer(); err != nil {
 		return imageapi.Retention{}, err
 	}
+
+	// The operator expects this server's rules, and the leader may run a release that does not compare them.
+	if err := o.deps.Hosted.CheckRules(o.deps.Catalog.Local()); err != nil {
+		return imageapi.Retention{}, fmt.Errorf("%w: %w", imageapi.ErrRefused, err)
+	}
+
 	r, err := invokeLeader(ctx, o.client, callRetain, &rolloutpb.RetainRequest{DryRun: dryRun})
 	return decodeRetention(r), err
 }

@@ -99,6 +99,7 @@ type Meta struct {
 	PlanVersion    uint64 `protobuf:"fixed64,21,opt,name=plan_version,json=planVersion,proto3" json:"plan_version,omitempty"`          // catalog leader only: first 8 bytes of the plan's hash
 	FastStart      bool   `protobuf:"varint,22,opt,name=fast_start,json=fastStart,proto3" json:"fast_start,omitempty"`                 // the host mounts unpacked layers
 	WrittenCatalog string `protobuf:"bytes,23,opt,name=written_catalog,json=writtenCatalog,proto3" json:"written_catalog,omitempty"`   // the node's catalog ID once it contains user data, or "set-aside"
+	Retention      uint32 `protobuf:"fixed32,24,opt,name=retention,proto3" json:"retention,omitempty"`                                 // a hash of the node's hosted.retention rules; 0 if it announces none
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
 }
@@ -264,6 +265,13 @@ func (x *Meta) GetWrittenCatalog() string {
 		return x.WrittenCatalog
 	}
 	return ""
+}
+
+func (x *Meta) GetRetention() uint32 {
+	if x != nil {
+		return x.Retention
+	}
+	return 0
 }
 
 // LocalState is sent in every full state sync between two nodes.
@@ -454,7 +462,7 @@ var File_proto_gossip_gossip_proto protoreflect.FileDescriptor
 
 const file_proto_gossip_gossip_proto_rawDesc = "" +
 	"\n" +
-	"\x19proto/gossip/gossip.proto\x12\x12pullonce.gossip.v1\"\xd8\x04\n" +
+	"\x19proto/gossip/gossip.proto\x12\x12pullonce.gossip.v1\"\xf6\x04\n" +
 	"\x04Meta\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x16\n" +
 	"\x06server\x18\x03 \x01(\bR\x06server\x12\x17\n" +
@@ -476,7 +484,8 @@ const file_proto_gossip_gossip_proto_rawDesc = "" +
 	"\fplan_version\x18\x15 \x01(\x06R\vplanVersion\x12\x1d\n" +
 	"\n" +
 	"fast_start\x18\x16 \x01(\bR\tfastStart\x12'\n" +
-	"\x0fwritten_catalog\x18\x17 \x01(\tR\x0ewrittenCatalogJ\x04\b\x01\x10\x02\"y\n" +
+	"\x0fwritten_catalog\x18\x17 \x01(\tR\x0ewrittenCatalog\x12\x1c\n" +
+	"\tretention\x18\x18 \x01(\aR\tretentionJ\x04\b\x01\x10\x02\"y\n" +
 	"\n" +
 	"LocalState\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x1b\n" +

@@ -27,6 +27,10 @@ const BlockKeys = "block/"
 // array of imageapi.Push, with the newest entry first.
 const PinHistoryKeys = "pins/"
 
+// CollectionKey is the key of the setting that records the last scheduled garbage collection. All replicas must agree
+// that it is not user data (see View.Written), so it has a prefix that every release treats as expendable.
+const CollectionKey = RunningKeys + "collection"
+
 // RunningKeys is the key prefix for images used by running containers. Keys have the form "running/REPOSITORY@DIGEST
 // PLATFORM". Nodes write these settings automatically.
 const RunningKeys = "running/"

@@ -33,6 +33,8 @@ type Config struct {
 	PeerAddr, PeerAddr6 string
 	Egress              bool
 	ProtoMin, ProtoMax  uint32
+	// Retention is the value of member.Member.Retention.
+	Retention uint32
 
 	// Listen is the "ip:port" for gossip over UDP and TCP. The default, [::]:5946, also covers IPv4.
 	Listen string
@@ -203,6 +205,7 @@ func (c Config) self() member.Member {
 		Egress:    c.Egress,
 		ProtoMin:  c.ProtoMin,
 		ProtoMax:  c.ProtoMax,
+		Retention: c.Retention,
 	}
 }
 

@@ -72,6 +72,7 @@ func toWire(m member.Member) *gossippb.Meta {
 		PlanVersion:    m.PlanVersion,
 		FastStart:      m.FastStart,
 		WrittenCatalog: m.WrittenCatalog,
+		Retention:      m.Retention,
 	}
 }
 
@@ -96,6 +97,7 @@ func fromWire(id, gossipAddr string, meta *gossippb.Meta) (member.Member, error)
 		PlanVersion:    meta.GetPlanVersion(),
 		FastStart:      meta.GetFastStart(),
 		WrittenCatalog: meta.GetWrittenCatalog(),
+		Retention:      meta.GetRetention(),
 		State:          member.Joining, // fallback for states added in later releases
 	}
 

@@ -32,6 +32,7 @@ func TestMetadataFitsSizeLimit(t *testing.T) {
 		FastStart:      true,
 		CatalogVersion: 1<<64 - 1,
 		PlanVersion:    1<<64 - 1,
+		Retention:      1<<32 - 1,
 		WrittenCatalog: long[:24], // A catalog ID has 24 hexadecimal digits.
 	}
 

@@ -75,6 +75,8 @@ type Member struct {
 	// when a hash changes.
 	CatalogVersion uint64 `json:"-"`
 	PlanVersion    uint64 `json:"-"`
+	// Retention is a hash of the node's hosted.retention rules, or 0 if it announces no rules.
+	Retention uint32 `json:"-"`
 	// WrittenCatalog is the ID of the node's catalog if that catalog contains user data, and "" otherwise. It lets a
 	// new server detect that the farm already exists. The special value "set-aside" means that the current catalog has
 	// no user data, but an earlier catalog did. This can happen after the farm's tokens are replaced.
