@@ -2341,6 +2341,11 @@ paths:
         required: false
         schema:
           type: boolean
+      - in: query
+        name: repair
+        required: false
+        schema:
+          type: boolean
       requestBody:
         content:
           application/x-tar: {}

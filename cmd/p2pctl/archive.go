@@ -7,7 +7,6 @@ import (
 	"fmt"
 	"io"
 	"os"
-	"slices"
 	"strings"
 	"sync"
 
@@ -102,7 +101,10 @@ A hosted image (one that was originally pushed to a farm) is restored as if it h
 pushed again.
 
 The command lists the tags whose digest changes. If any of them is pinned or hosted, nothing
-is imported unless you pass --replace.`,
+is imported unless you pass --replace.
+
+To recover lost images, pass --repair. The command then restores only the content that the
+farm already lists and changes no tag or pin, so the archive can be of any age.`,
 		RunE: a.command(func(ctx context.Context, args []string) error {
 			return a.importArchive(ctx, args[0], options)
 		}),
@@ -113,6 +115,10 @@ is imported unless you pass --replace.`,
 	cmd.Flags().BoolVar(&options.Partial, "partial", false,
 		"accept images even if some of their platforms are missing from the archive")
 	cmd.Flags().BoolVar(&options.Replace, "replace", false, "allow the import to overwrite pinned tags and hosted tags")
+	cmd.Flags().BoolVar(&options.Repair, "repair", false,
+		"only restore the content of images that the farm already lists, without changing any tag or pin")
+	cmd.MarkFlagsMutuallyExclusive("repair", "replace")
+	cmd.MarkFlagsMutuallyExclusive("repair", "name")
 	return cmd
 }
 
@@ -165,6 +171,10 @@ func openArchive(file string) (_ io.Reader, closeArchive func(), _ error) {
 }
 
 func importText(r adminapi.ImageResult) string {
+	if len(r.Images) == 0 {
+		return "the archive contains no images\n"
+	}
+
 	var out strings.Builder
 	hasImports := false
 	for _, i := range r.Images {
@@ -177,12 +187,6 @@ func importText(r adminapi.ImageResult) string {
 	}
 
 	for _, tag := range r.Replaced {
-		// An import never creates a pin for a hosted tag, so a pin that it did not move already had this digest.
-		isPinned := slices.ContainsFunc(r.Pins, func(p imageapi.Pin) bool { return p.Name == tag.Name })
-		if isPinned && !tag.Pinned && tag.Kind == imageapi.Hosted {
-			fmt.Fprintf(&out, "%s was already pinned at %s\n", tag.Name.ByTag(), tag.Name.Digest)
-			continue
-		}
 		fmt.Fprintf(&out, "replaced %s, which was %s at %s\n", tag.Name.ByTag(), tag.State(), tag.Old)
 	}
 	if r.Truncated {

@@ -27,8 +27,13 @@ func (r *Registry) transact(ctx context.Context, decide func(catalog.View) ([]ca
 }
 
 // Retag points image.Tag at image.Digest. If the tag is pinned, it updates the pin too. The history attributes the
-// change to the given node. Retag must be called on the catalog leader.
+// change to the given node. Retag must be called on the catalog leader. It returns imageapi.ErrRefused if the image is
+// lost.
 func (r *Registry) Retag(ctx context.Context, image oci.Image, node string) error {
+	if err := r.checkNotLost(ctx, image); err != nil {
+		return err
+	}
+
 	path := image.Repository.Path
 	return r.transact(ctx, func(v catalog.View) (actions []catalog.Action, _ error) {
 		if _, ok := v.Manifest(path, image.Digest); !ok {

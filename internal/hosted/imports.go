@@ -36,6 +36,10 @@ func nameOf(storage oci.Repository) oci.Repository {
 // Config.Grace, or the blob may be garbage collected. StoreBlob returns an *oci.MismatchError if content does not match
 // d.
 func (r *Registry) StoreBlob(ctx context.Context, d oci.Digest, content io.Reader) error {
+	return r.storeBlob(ctx, d, content, blobstore.Origin{Hosted: true})
+}
+
+func (r *Registry) storeBlob(ctx context.Context, d oci.Digest, content io.Reader, origin blobstore.Origin) error {
 	u, err := r.store.StartUpload(r.repository(oci.ImportPaths+"upload"), d.Algorithm())
 	if err != nil {
 		return err
@@ -43,7 +47,7 @@ func (r *Registry) StoreBlob(ctx context.Context, d oci.Digest, content io.Reade
 
 	if _, err = u.Append(ctx, content); err == nil {
 		r.replicas.MarkUsed(d)
-		err = u.Commit(ctx, d, blobstore.Origin{Hosted: true})
+		err = u.Commit(ctx, d, origin)
 	}
 	if err != nil {
 		return errors.Join(err, u.Cancel())

@@ -31,6 +31,9 @@ type Import struct {
 	Partial bool
 	// Replace allows the import to overwrite pinned and hosted tags. Pins are moved to the new digest.
 	Replace bool
+	// Repair restores the content of the images that the catalog already lists. It changes no tag or pin, and adds no
+	// image. It cannot be combined with Name or Replace.
+	Repair bool
 }
 
 // A Replacement is a tag that an import moves to another digest.

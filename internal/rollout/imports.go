@@ -1,6 +1,7 @@
 package rollout
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -12,7 +13,13 @@ import (
 	"github.com/pullonce/pullonce/internal/rollout/archive"
 )
 
-const maxTagsPerRequest = 5000
+const (
+	maxTagsPerRequest = 5000
+	// maxImportBytes limits the space that pins and imports may need in the plan. It exceeds the limit for adding pins
+	// (see checkPinSpace), because the last command that a farm accepts can overshoot that limit, and an empty farm must
+	// be able to import the resulting backup.
+	maxImportBytes = 2 * maxPlanBytes
+)
 
 // parseImported parses the name of an image in an archive. It rejects a short digest.
 func (o *Operator) parseImported(text string) (oci.Image, error) {
@@ -32,7 +39,8 @@ func (o *Operator) parseImported(text string) (oci.Image, error) {
 // replicated.
 //
 // Import rejects an archive that contains a blocked image. Unless options.Replace is set, it also rejects an archive
-// that would move a pinned or hosted tag, and lists the affected tags in the result.
+// that would move a pinned or hosted tag, and lists the affected tags in the result. With options.Repair, it only
+// restores content.
 func (o *Operator) Import(ctx context.Context, options imageapi.Import, r io.Reader) (out imageapi.Result, err error) {
 	if err := o.checkServer(); err != nil {
 		return out, err
@@ -45,12 +53,20 @@ func (o *Operator) Import(ctx context.Context, options imageapi.Import, r io.Rea
 		return out, err
 	}
 
+	if options.Repair {
+		return o.repair(ctx, options, r)
+	}
+
 	im := archive.Import{Options: options, Registry: o.deps.Hosted, Store: o.deps.Store, ParseName: o.parseImported}
 	im.Check = func(names, manifests []oci.Image) (err error) {
 		for _, m := range manifests {
 			if err := o.follower.latest().plan.Blocks.check(m.Repository, m.Digest); err != nil {
 				return fmt.Errorf("import %s: %w", m.Repository, err)
 			}
+		}
+
+		if err := o.checkImportSpace(ctx, names); err != nil {
+			return err
 		}
 
 		if out.Replaced, err = o.replacements(ctx, names); err != nil || options.Replace {
@@ -76,30 +92,105 @@ func (o *Operator) Import(ctx context.Context, options imageapi.Import, r io.Rea
 	out.Replaced = replaced
 	out.Failed = failed
 	out.Truncated = len(listed) < len(names)
-
-	// Clients recognize a rolled-back tag by its pin, so include the pins of replaced tags that are not listed.
-	withPins := withNames(listed)
-	for _, tag := range replaced {
-		withPins = append(withPins, imageapi.Image{Name: tag.Name})
-	}
-	out.Pins = o.describe(withPins...).Pins
 	return out, nil
+}
+
+// repair restores the content that the catalog lists from the archive r, and returns the restored images.
+func (o *Operator) repair(ctx context.Context, options imageapi.Import, r io.Reader) (out imageapi.Result, err error) {
+	if options.Replace || options.Name != "" {
+		return out, fmt.Errorf("%w options: a repair cannot replace or rename images", imageapi.ErrInvalid)
+	}
+
+	names, err := archive.Repair(ctx, o.deps.Hosted, r)
+	if err != nil {
+		return out, err
+	}
+	if len(names) == 0 {
+		return out, fmt.Errorf("%w: the archive contains no complete image that the catalog lists: "+
+			"run p2pctl catalog restore first, or omit --repair", imageapi.ErrRefused)
+	}
+
+	out.Images = withNames(names[:min(len(names), imageapi.MaxListed)])
+	out.Truncated = len(out.Images) < len(names)
+	return out, nil
+}
+
+// needsPin reports whether an import pins name. Hosted tags and signatures need no pin.
+func (o *Operator) needsPin(name oci.Image) bool {
+	return !o.deps.Hosted.Hosts(name.Repository) && name.Tag != "" && name.TagSubject().IsZero()
+}
+
+// checkImportSpace returns imageapi.ErrRefused if the plan has no space for the pins and repositories that names would
+// add. The leader would reject the pins only after the tags have changed. Imported tags count even if they have been
+// unpinned, because importing a backup pins them again.
+func (o *Operator) checkImportSpace(ctx context.Context, names []oci.Image) error {
+	v, err := o.deps.Catalog.Latest(ctx)
+	if err != nil {
+		return err
+	}
+
+	sizes := map[string]int{} // by tag or repository
+	for pin := range v.Pins() {
+		sizes[pin.Name] = pinBytes(pin.Name, pin.Digest)
+	}
+	count := func(names []oci.Image) {
+		for _, name := range names {
+			if !o.deps.Hosted.Hosts(name.Repository) {
+				sizes[name.Repository.String()] = len(o.deps.Hosted.StorageOf(name.Repository).Path)
+			}
+			if tag := name.ByTag().String(); o.needsPin(name) {
+				sizes[tag] = pinBytes(tag, name.Digest)
+			}
+		}
+	}
+
+	count(o.deps.Hosted.Contents(v))
+	before := len(sizes)
+	count(names)
+	total := 0
+	for _, size := range sizes {
+		total += size
+	}
+
+	addsPin := slices.ContainsFunc(names, func(name oci.Image) bool {
+		_, isPinned := v.Pin(name.ByTag().String())
+		return o.needsPin(name) && !isPinned
+	})
+	isTooLarge := len(sizes) > before && total > maxImportBytes
+	isFull := addsPin && checkPinSpace(v, "") != nil
+	if isTooLarge || isFull {
+		return fmt.Errorf("%w: too many tags would be pinned: remove some imported images or pins, "+
+			"or use --repair after p2pctl catalog restore", imageapi.ErrRefused)
+	}
+	return nil
 }
 
 // tagImported sets the tags of the imported images and pins any upstream tags. It returns the members that failed to
 // store the new plan.
+//
+// It skips an existing tag that clients already resolve to the imported digest. Setting that tag would change the order
+// on which retention depends, and would move a rolled-back tag off its newest version.
 func (o *Operator) tagImported(ctx context.Context, names []oci.Image, replace bool) ([]imageapi.Host, error) {
+	v, err := o.deps.Catalog.Latest(ctx)
+	if err != nil {
+		return nil, err
+	}
+
 	var tags, pins []oci.Image
 	changesPlan := replace // replacing a hosted tag also moves its pin
 	for _, name := range names {
-		isHosted := o.deps.Hosted.Hosts(name.Repository)
-		changesPlan = changesPlan || !isHosted
+		changesPlan = changesPlan || !o.deps.Hosted.Hosts(name.Repository)
 		if name.Tag == "" {
 			continue
 		}
 
-		tags = append(tags, name)
-		if !isHosted && name.TagSubject().IsZero() { // signatures need no pin
+		stored, exists := v.Tag(o.deps.Hosted.StorageOf(name.Repository).Path, name.Tag)
+		pin, _ := v.Pin(name.ByTag().String())
+		isSet := exists && cmp.Or(pin.Digest, stored.Digest) == name.Digest
+		if !isSet {
+			tags = append(tags, name)
+		}
+		if o.needsPin(name) {
 			pins = append(pins, name)
 		}
 	}

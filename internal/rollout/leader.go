@@ -188,6 +188,9 @@ func settingBytes(v catalog.View, keys string) (size int) {
 	return size
 }
 
+// pinBytes returns the space that a pin takes in the plan.
+func pinBytes(tag string, d oci.Digest) int { return len(tag) + len(d.String()) }
+
 // checkPinSpace returns imageapi.ErrRefused if the plan has no space for another pin. A non-empty user indicates a
 // deployer. Deployers may fill only half of the space, so that operators can always add pins.
 func checkPinSpace(v catalog.View, user string) error {
@@ -198,7 +201,7 @@ func checkPinSpace(v catalog.View, user string) error {
 	}
 
 	for pin := range v.Pins() {
-		size += len(pin.Name) + len(pin.Digest.String())
+		size += pinBytes(pin.Name, pin.Digest)
 	}
 
 	if size > limit {

@@ -69,37 +69,15 @@ func TestLostImagesRunbook(t *testing.T) {
 		must(err)
 		return n
 	}
-	output := func(h *netfarm.Host, args ...string) (string, error) {
+	p2pctl := func(h *netfarm.Host, args ...string) error {
 		command := append([]string{w.programs.p2pctl, "--socket", h.AdminSocket()}, args...)
 		out, err := h.Run(w.ctx, netfarm.Spec{Args: command})
 		t.Logf("p2pctl %s: %s", strings.Join(args, " "), out)
-		return out, err
-	}
-	p2pctl := func(h *netfarm.Host, args ...string) error {
-		_, err := output(h, args...)
 		return err
 	}
 	step := func(n int, prefix string, values ...string) error {
 		t.Helper()
 		return p2pctl(newHost, lostImagesCommand(t, n, prefix, values...)...)
-	}
-	// importReplacing runs a step's import, which must need --replace, and moves back the tags on "replaced" lines.
-	importReplacing := func(n int, archive string) {
-		t.Helper()
-		args := lostImagesCommand(t, n, "image import", archive)
-		if err := p2pctl(newHost, args...); !strings.Contains(fmt.Sprint(err), "use --replace") {
-			t.Fatalf("import in step %d = %v; want an error that suggests --replace", n, err)
-		}
-
-		out, err := output(newHost, append(args, "--replace")...)
-		must(err)
-		for _, line := range regexp.MustCompile(`(?m)^replaced (\S+), .* at (\S+)$`).FindAllStringSubmatch(out, -1) {
-			command := "pin"
-			if strings.HasPrefix(line[1], app) {
-				command = "image retag"
-			}
-			must(step(2, command, line[1], line[2]))
-		}
 	}
 	crane := func(h *netfarm.Host, args ...string) error {
 		_, err := h.Run(w.ctx, netfarm.Spec{Args: append([]string{w.programs.crane}, args...)})
@@ -172,7 +150,7 @@ func TestLostImagesRunbook(t *testing.T) {
 
 	must(step(1, "node rm", oldHost.Name()))
 
-	importReplacing(2, file("images.tar"))
+	must(step(2, "image import", file("images.tar")))
 	must(step(2, "image export", app+":cached", file("cached.tar")))
 	must(step(2, "image import", file("cached.tar")))
 
@@ -202,7 +180,7 @@ func TestLostImagesRunbook(t *testing.T) {
 		must(step(4, "image rm", lost))
 	}
 	must(step(4, "image export", file("images.tar")))
-	importReplacing(4, file("images.tar"))
+	must(step(4, "image import", file("images.tar")))
 
 	must(step(5, "image prune"))
 

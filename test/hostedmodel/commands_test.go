@@ -29,7 +29,7 @@ func (w *world) perform(s step) error {
 	case "push":
 		err = w.push(s.tag, s.image)
 	case "sign":
-		err = w.sign(s.image)
+		err = w.sign(s)
 	case "import":
 		err = w.importImage(s)
 	case "retag":
@@ -55,8 +55,12 @@ func (w *world) perform(s step) error {
 		err = w.run(s.image)
 	case "prune":
 		w.prune()
+	case "backup":
+		w.export()
+	case "repair":
+		_, err = w.server.Admin().ImportImages(w.t.Context(), imageapi.Import{Repair: true}, bytes.NewReader(w.archive))
 	case "restore":
-		w.restore()
+		w.restore(s)
 	default:
 		w.t.Fatalf("step %q has an unknown verb", s)
 	}
@@ -79,13 +83,23 @@ func (w *world) command(c imageapi.Command, q imageapi.Request) (imageapi.Result
 }
 
 func (w *world) push(tag, image string) error {
-	return w.agent.Push(w.t.Context(), w.images[image], hostedRepository, tag, images.Auth{})
+	return w.agent.Push(w.t.Context(), w.images[image], repositoryOf(image), tag, images.Auth{})
 }
 
-// sign pushes a new signature with a name such as "v1/signature7". Like cosign, it first checks that the image exists.
-func (w *world) sign(image string) error {
+// sign pushes a new signature with a name such as "v1/signature7" or "v1/bundle7". Like cosign, it first checks that
+// the image exists.
+func (w *world) sign(s step) error {
+	image := s.image
 	if r := w.getManifest(image, w.images[image].Digest.String()); r.Status != http.StatusOK {
 		return fmt.Errorf("status %d", r.Status)
+	}
+
+	if s.has(apart) {
+		name := fmt.Sprint(image, "/bundle", len(w.images))
+		bundle, err := images.Artifact(w.dir, w.images[image], "test/bundle", "test/bundle", []byte(name))
+		testfarm.NoError(w.t, err)
+		w.name(name, bundle)
+		return w.push("", name)
 	}
 
 	signature := fmt.Sprint(image, "/signature", len(w.images))
@@ -208,24 +222,31 @@ func (w *world) prune() {
 	}
 }
 
-// restore follows the procedure in docs/offline.md.
-func (w *world) restore() {
-	var catalog bytes.Buffer
-	_, err := w.server.Admin().BackUpCatalog(w.t.Context(), &catalog)
-	testfarm.NoError(w.t, err)
+// export saves all hosted and imported images in w.archive, and returns their number.
+func (w *world) export() int {
 	var archive bytes.Buffer
 	all := imageapi.Export{Hosted: true, Imported: true}
 	exported, err := w.server.Admin().ExportImages(w.t.Context(), all, &archive)
 	testfarm.NoError(w.t, err)
+
+	w.archive = archive.Bytes()
+	return exported.Images
+}
+
+// restore follows the procedure in docs/offline.md.
+func (w *world) restore(s step) {
+	var catalog bytes.Buffer
+	_, err := w.server.Admin().BackUpCatalog(w.t.Context(), &catalog)
+	testfarm.NoError(w.t, err)
+	hasImages := w.export() > 0
 
 	w.agent.Stop()
 	w.server.Stop()
 	w.startFarm()
 
 	testfarm.RestoreCatalog(w.t, w.farm, adminapi.Restore{Backup: &catalog})
-	if exported.Images > 0 { // an empty archive cannot be imported
-		testfarm.ImportInto(w.t, w.farm, archive.Bytes(), imageapi.Import{Replace: true})
-	}
+	options := imageapi.Import{Replace: s.has(replace), Repair: s.has(repair) && hasImages}
+	testfarm.ImportInto(w.t, w.farm, w.archive, options)
 	w.reportContainers()
 	time.Sleep(pollTime) // the server downloads the base images that are pinned, kept or running
 }

@@ -12,10 +12,12 @@
 //  4. A blocked digest is never served or offered for rollback.
 //  5. The newest keep_digests images that were pushed by digest survive.
 //  6. An accepted command changes only what it names, and a refused command changes nothing.
+//  7. A signature in a separate repository survives while its image is stored, and always if the image is a base image.
+//  8. The newest keep_digests versions of the newest keep_tags tags survive, even if the tag has been deleted.
 //
 // There are three exceptions, which the code marks with their letters:
 //
-//   - A: Deleting a tag, for example by removing its current image, ends the protection of its earlier versions.
+//   - A: Deleting a tag, for example by removing its current image, ends the protection of its rollback target.
 //   - B: A refused multi-platform push leaves untagged manifests, which count towards keep_digests.
 //   - C: A restore may pin an imported tag again, at the same digest.
 //
@@ -30,7 +32,8 @@
 // a story first mentions it. These are the steps (commands_test.go):
 //
 //	push [TAG] IMAGE   push by tag or digest; add "multi" for two platforms, and "onbase" to use the shared layer
-//	sign IMAGE         write or replace the image's sha256-….att tag, as cosign does
+//	sign IMAGE         write or replace the image's sha256-….att tag, as cosign 2 does
+//	sign IMAGE apart   push a signature without a tag to a separate repository, as cosign 3 does
 //	import TAG IMAGE   p2pctl image import; add "replace" for --replace
 //	retag TAG IMAGE    p2pctl image retag
 //	deploy TAG IMAGE   p2pctl warm TAG@IMAGE --pin; a new base image is first published on Docker Hub
@@ -41,5 +44,7 @@
 //	rm TAG|IMAGE       p2pctl image rm
 //	run IMAGE          pull the image on the agent, and report a container that runs it
 //	prune              wait for the retention periods to end, and run p2pctl image prune
-//	restore            back up the farm, and restore the backup into a new farm
+//	backup             export all hosted and imported images
+//	repair             p2pctl image import --repair, with the last exported archive
+//	restore            back up the farm, and restore the backup into a new farm; add "replace" or "repair" for the import
 package hostedmodel

@@ -19,6 +19,9 @@ type memory struct {
 	imported    string          // the image that was last imported as baseTag
 	removed     map[string]bool // images that the operator has removed
 	deletedTags map[string]bool // formerly in pushedTags
+
+	everSet  []string            // like pushedTags, but includes deleted tags
+	versions map[string][]string // the images that each tag was set to, newest last
 }
 
 // remember updates the memory after a step.
@@ -42,6 +45,8 @@ func (w *world) remember(s step, refusal error, before, after view) {
 	case setsTag:
 		w.untagged = without(w.untagged, s.image)
 		w.pushedTags = append(without(w.pushedTags, s.tag), s.tag)
+		w.everSet = append(without(w.everSet, s.tag), s.tag)
+		w.versions[s.tag] = append(without(w.versions[s.tag], s.image), s.image)
 		delete(w.deletedTags, s.tag)
 		if s.tag == baseTag {
 			w.imported = s.image
@@ -49,13 +54,6 @@ func (w *world) remember(s step, refusal error, before, after view) {
 	case s.verb == "rm":
 		if image := w.subjectOf(s, before); !after.stored[image] {
 			w.removed[image] = true
-		}
-	case s.verb == "restore": // a restored tag keeps its pinned digest
-		for _, tag := range w.pushedTags {
-			w.untagged = without(w.untagged, after.pins[tag])
-		}
-		if pinned := after.pins[baseTag]; after.stored[pinned] && after.stored[w.imported] {
-			w.imported = pinned
 		}
 	}
 }
@@ -76,6 +74,8 @@ func (w *world) check(s step, refusal error, before, after view) {
 	w.checkPinsAndTags(s, before, after)
 	w.checkRollbackTargets(before, after)
 	w.checkUntagged(before, after)
+	w.checkBundles(before, after)
+	w.checkVersions(before, after)
 	w.checkPulls(w.neededImages(s, before, after))
 }
 
@@ -109,8 +109,6 @@ func (w *world) rulesAllowDeleting(tag string, before, after view) bool {
 		return !after.stored[ownerOf(image)]
 	case !hasLimits(tag), before.pins[tag] != "":
 		return false
-	case before.blocked[image]: // a restore skips the tag, which makes it older than the other tags
-		return true
 	case before.kept[tag], before.kept[image], w.running[image]:
 		return false
 	}
@@ -227,6 +225,30 @@ func (w *world) checkUntagged(before, after view) {
 	}
 }
 
+// checkBundles checks property 7.
+func (w *world) checkBundles(before, after view) {
+	for _, name := range changed(before.stored, after.stored) {
+		if image := ownerOf(name); isBundle(name) && (isBase(image) || after.stored[image]) {
+			w.errorf("property 7: %s was deleted, but its image exists", name)
+		}
+	}
+}
+
+// checkVersions checks property 8.
+func (w *world) checkVersions(before, after view) {
+	limited := slices.DeleteFunc(slices.Clone(w.everSet), func(tag string) bool { return !hasLimits(tag) })
+	for _, tag := range newest(limited, keepTags) {
+		counted := slices.DeleteFunc(slices.Clone(w.versions[tag]), func(image string) bool {
+			return !before.stored[image] || before.blocked[image]
+		})
+		for _, image := range newest(counted, keepDigests) {
+			if !after.stored[image] {
+				w.errorf("property 8: %s was deleted, but is among the newest versions %s of %s", image, counted, tag)
+			}
+		}
+	}
+}
+
 // checkSideEffects checks property 6.
 func (w *world) checkSideEffects(s step, refusal error, before, after view) {
 	named := w.namedBy(s, before)
@@ -301,6 +323,11 @@ func (w *world) checkOutcome(s step, refusal error, before, after view) {
 	case "rollback":
 		want = before.targets[s.tag]
 		mustSucceed = exists(want) || want != "" && !isBase(s.tag) // only hosted tags skip removed images
+	case "unpin": // clients get the tag's newest version again, even if the farm was restored during the pin
+		if isBase(s.tag) || !slices.Contains(w.pushedTags, s.tag) {
+			return
+		}
+		want = newest(w.versions[s.tag], 1)[0]
 	case "block":
 		for _, m := range w.images[s.image].Manifests() {
 			if name := w.names[m.Digest.String()]; before.stored[s.image] && !after.blocked[name] {

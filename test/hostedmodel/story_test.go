@@ -21,6 +21,8 @@ const (
 	multi   = "multi"
 	onBase  = "onbase"
 	replace = "replace"
+	repair  = "repair"
+	apart   = "apart"
 )
 
 func (s step) has(option string) bool { return slices.Contains(s.options, option) }
@@ -44,7 +46,7 @@ func parseStory(text string) ([]step, error) {
 		s := step{verb: words[0]}
 		for _, word := range words[1:] {
 			switch {
-			case word == multi, word == onBase, word == replace:
+			case slices.Contains([]string{multi, onBase, replace, repair, apart}, word):
 				s.options = append(s.options, word)
 			case imageName.MatchString(word):
 				s.image = word
@@ -84,6 +86,8 @@ func randomStory(seed uint64) []step {
 		{4, a.release},
 		{2, a.changeBase},
 		{1, func() { a.add("sign", "", a.recent(a.hosted)) }},
+		{2, a.signApart},
+		{2, a.discard},
 		{1, func() { a.add("retag", a.tag(), a.recent(a.hosted)) }},
 		{2, func() { a.add("deploy", a.tag(), a.recent(a.hosted)) }},
 		{2, func() { a.add("unpin", a.anyTag(), "") }},
@@ -94,7 +98,8 @@ func randomStory(seed uint64) []step {
 		{1, func() { a.add("import", a.tag(), a.newImage(), a.sometimes(multi, replace)...) }},
 		{1, func() { a.add("run", "", a.anyImage()) }},
 		{2, func() { a.add("prune", "", "") }},
-		{1, func() { a.add("restore", "", "") }},
+		{1, func() { a.add("restore", "", "", a.importOptions()...) }},
+		{1, a.repair},
 	}
 
 	var choices []func()
@@ -112,7 +117,7 @@ func randomStory(seed uint64) []step {
 	}
 
 	// Every story ends with both steps that the properties are mainly about.
-	last := []step{{verb: "prune"}, {verb: "restore"}}
+	last := []step{{verb: "prune"}, {verb: "restore", options: a.importOptions()}}
 	if a.oneIn(2) {
 		slices.Reverse(last)
 	}
@@ -150,6 +155,36 @@ func (a *author) pushByDigest() {
 		a.add("sign", "", image)
 		a.add("sign", "", image)
 	}
+}
+
+// signApart signs a new release or an existing image.
+func (a *author) signApart() {
+	if a.oneIn(2) {
+		a.add("sign", "", a.push(archiveTag), apart)
+		return
+	}
+	a.add("sign", "", a.anyImage(), apart)
+}
+
+// discard pushes a faulty version of a tag and removes it, which also deletes the tag.
+func (a *author) discard() {
+	a.add("rm", "", a.push(a.tag()))
+	if a.oneIn(2) {
+		a.add("prune", "", "")
+	}
+}
+
+// repair imports an archive that is out of date.
+func (a *author) repair() {
+	a.add("backup", "", "")
+	a.addForTagOrImage("rm")
+	a.push(a.tag())
+	a.add("repair", "", "")
+}
+
+// importOptions returns the options for a restore. Both backup files are saved together, so the result is the same.
+func (a *author) importOptions() []string {
+	return [][]string{nil, {replace}, {repair}}[a.random.IntN(3)]
 }
 
 // release publishes a version by pushing it to latest, or by pushing a build and promoting it to stable. Some versions

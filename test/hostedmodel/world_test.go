@@ -22,6 +22,7 @@ import (
 
 const (
 	hostedRepository = "farm.internal/team/app"
+	bundleRepository = "farm.internal/team/signatures"
 	basePath         = "library/base"
 	baseRepository   = "docker.io/" + basePath
 	baseTag          = "base" // the only tag in baseRepository
@@ -60,11 +61,12 @@ type world struct {
 	tags      map[string]bool          // all tags that the story has mentioned
 	published []string                 // images on Docker Hub, oldest first
 	running   map[string]bool          // images that the agent's containers run
+	archive   []byte                   // the last export of all hosted and imported images
 }
 
 func startWorld(t *testing.T, seed uint64) *world {
 	w := &world{
-		memory:  memory{removed: map[string]bool{}, deletedTags: map[string]bool{}},
+		memory:  memory{removed: map[string]bool{}, deletedTags: map[string]bool{}, versions: map[string][]string{}},
 		t:       t,
 		dir:     t.TempDir(),
 		seed:    seed,
@@ -139,8 +141,14 @@ func isBase(name string) bool {
 	return name == baseTag || imageName.MatchString(name) && name[0] == 'b'
 }
 
+// isBundle reports whether an image is a signature in bundleRepository.
+func isBundle(name string) bool { return strings.Contains(name, "/bundle") }
+
 func repositoryOf(name string) string {
-	if isBase(name) {
+	switch {
+	case isBundle(name):
+		return bundleRepository
+	case isBase(name):
 		return baseRepository
 	}
 	return hostedRepository

@@ -191,6 +191,9 @@ func (f *Hosted) Mount(_ context.Context, repo, from oci.Repository, d oci.Diges
 	return true, f.link(repo, d)
 }
 
+// CheckNesting accepts indexes of any depth.
+func (*Hosted) CheckNesting(context.Context, oci.Repository, hosted.PushedManifest) error { return nil }
+
 func (f *Hosted) PutManifest(ctx context.Context, repo oci.Repository, m hosted.PushedManifest) error {
 	return f.withRepo(repo, true, func(h *HostedRepo) error {
 		var missing []oci.Digest

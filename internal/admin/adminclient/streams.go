@@ -80,6 +80,7 @@ func (c *Client) ImportImages(
 	}
 	setFlag(query, "partial", options.Partial)
 	setFlag(query, "replace", options.Replace)
+	setFlag(query, "repair", options.Repair)
 	return post[adminapi.ImageResult](ctx, c, "/v1/images/import?"+query.Encode(), archive, -1)
 }
 

@@ -73,7 +73,11 @@ func (h *Handler) importImages(w http.ResponseWriter, r *http.Request) error {
 	if err != nil {
 		return err
 	}
-	options := imageapi.Import{Name: r.URL.Query().Get("name"), Partial: partial, Replace: replace}
+	repair, err := boolParam(r, "repair")
+	if err != nil {
+		return err
+	}
+	options := imageapi.Import{Name: r.URL.Query().Get("name"), Partial: partial, Replace: replace, Repair: repair}
 
 	conn := http.NewResponseController(w)
 	_ = conn.EnableFullDuplex() // not supported by test recorders

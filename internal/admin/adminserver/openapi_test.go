@@ -102,7 +102,7 @@ var operations = []struct {
 	},
 	{"POST /v1/images/export", "Export an image archive (unix socket only)", imageapi.Export{}, "application/x-tar"},
 	{
-		"POST /v1/images/import?name=NAME&partial=false&replace=false",
+		"POST /v1/images/import?name=NAME&partial=false&replace=false&repair=false",
 		"Import an image archive (unix socket only)", "application/x-tar",
 		adminapi.ImageResult{},
 	},

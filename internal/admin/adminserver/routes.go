@@ -19,7 +19,7 @@ func (h *Handler) routes() map[string]endpoint {
 	// the most sensitive endpoints: exports can contain private images, imports can replace public images, and the
 	// snapshotter endpoints use this host's registry credentials.
 	socketOnly := func(serve serveFunc) endpoint { return endpoint{operatorOnly: true, serve: h.requireSocket(serve)} }
-	importImages := socketOnly(archives(h.importImages)).withParams("name", "partial", "replace").withBody()
+	importImages := socketOnly(archives(h.importImages)).withParams("name", "partial", "replace", "repair").withBody()
 	importImages.unlimitedBody = true
 
 	routes := map[string]endpoint{

@@ -12,6 +12,7 @@ import (
 
 	"github.com/pullonce/pullonce/internal/admin/adminapi"
 	"github.com/pullonce/pullonce/internal/imageapi"
+	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/node"
 	"github.com/pullonce/pullonce/test/testfarm"
 	"github.com/pullonce/pullonce/test/testsize"
@@ -244,6 +245,36 @@ func TestLostImageAfterCatalogOnlyRestore(t *testing.T) {
 		time.Sleep(10 * time.Second)
 		if lost := testfarm.HostedOf(t, server).Lost; lost != 0 {
 			t.Errorf("%d blobs are lost after removing the images and pruning; want 0", lost)
+		}
+	})
+}
+
+func TestLostImageCannotBeTagged(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		n := testfarm.Start(t, testfarm.Options{Servers: 1}).Nodes[0]
+		app := testfarm.HostedAt(t, n, "team/app")
+		withoutManifest := app.PushSmallImage(17000, "stable")
+		withoutLayer := app.PushSmallImage(17001, "stable")
+		withoutPlatform := indexOf(t, withoutManifest)
+		app.Put(withoutPlatform, "stable")
+		intact := app.PushSmallImage(17002, "stable")
+
+		n.Stop()
+		for _, d := range []oci.Digest{withoutManifest.Digest, testfarm.Sum256(testfarm.RandomBytes(17001, 700))} {
+			testfarm.NoError(t, os.Remove(testfarm.BlobFile(n, d)))
+		}
+		n.Start()
+		time.Sleep(time.Minute)
+
+		for _, lost := range []testfarm.Document{withoutManifest, withoutLayer, withoutPlatform} {
+			q := imageapi.Request{Images: []string{app.Name + ":stable@" + lost.Digest.String()}}
+			_, err := n.Admin().RunImageCommand(t.Context(), imageapi.Retag, q)
+			if err == nil || !strings.Contains(err.Error(), "is lost") {
+				t.Errorf("retag to %s = %v; want an error about the lost image", lost.Raw, err)
+			}
+		}
+		if got := app.Resolved("stable"); got != intact.Digest.String() {
+			t.Errorf("stable resolves to %s; want %s", got, intact.Digest)
 		}
 	})
 }

@@ -48,6 +48,9 @@ func (h *Handler) putManifest(w http.ResponseWriter, r *http.Request, p push) er
 		return err
 	}
 
+	if err := h.registry.CheckNesting(ctx, p.Repo, m); err != nil {
+		return wire.ContextError(ctx, err)
+	}
 	if err := h.registry.PutManifest(ctx, p.Repo, m); err != nil {
 		return wire.ContextError(ctx, err)
 	}

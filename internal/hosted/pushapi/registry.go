@@ -29,6 +29,7 @@ type Uploader interface {
 
 // A Writer modifies repository content.
 type Writer interface {
+	CheckNesting(ctx context.Context, repo oci.Repository, m hosted.PushedManifest) error
 	PutManifest(ctx context.Context, repo oci.Repository, m hosted.PushedManifest) error
 	DeleteTag(ctx context.Context, repo oci.Repository, tag string) error
 	DeleteManifest(ctx context.Context, repo oci.Repository, d oci.Digest) error

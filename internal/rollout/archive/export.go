@@ -67,8 +67,8 @@ func (x *Export) Add(ctx context.Context, image oci.Image) error {
 	return ctx.Err()
 }
 
-// AddStored adds an image returned by hosted.Registry.Contents. It skips a blocked or incomplete image with a warning,
-// because one broken image must not prevent a backup.
+// AddStored adds an image returned by hosted.Registry.Contents. It skips a blocked, incomplete or invalid image with a
+// warning, because one broken image must not prevent a backup.
 func (x *Export) AddStored(ctx context.Context, image oci.Image) error {
 	_, err := x.add(ctx, image, x.Registry.StorageOf(image.Repository), nil)
 	if errors.Is(err, oci.ErrNotFound) || errors.Is(err, oci.ErrManifestInvalid) || errors.Is(err, oci.ErrDenied) {
@@ -143,12 +143,14 @@ func (t *tree) entry(image oci.Image) entry {
 func (x *Export) walk(
 	ctx context.Context, t *tree, d oci.Digest, choose func([]byte) ([]oci.Digest, error), depth int,
 ) error {
+	if depth > hosted.MaxNesting { // an import also rejects a repeated manifest at this depth
+		return hosted.ErrNestedTooDeeply
+	}
 	if t.seen[d] {
 		return nil
 	}
-	if depth > maxDepth || len(x.files)+len(t.files)+len(t.omitted) >= maxFiles {
-		return fmt.Errorf("%w: an archive is limited to %d files and %d levels of nested indexes",
-			oci.ErrTooLarge, maxFiles, maxDepth)
+	if len(x.files)+len(t.files)+len(t.omitted) >= maxFiles {
+		return fmt.Errorf("%w: an archive is limited to %d files", oci.ErrTooLarge, maxFiles)
 	}
 
 	mediaType, raw, err := x.Images.Manifest(ctx, t.source, d)

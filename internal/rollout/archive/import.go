@@ -21,9 +21,6 @@ const (
 	// maxReferences limits how many manifest references an import follows. Without a limit, even a small archive could
 	// expand to billions of references.
 	maxReferences = 1 << 20
-	// maxImports limits the number of upstream image names in one archive. Each name enlarges the plan, which every
-	// node stores.
-	maxImports = 5000
 	// parallelCopies is how many blobs are copied to other servers concurrently.
 	parallelCopies = 4
 )
@@ -85,11 +82,7 @@ func (im *Import) Run(ctx context.Context, r io.Reader) ([]oci.Image, error) {
 
 	entries, err := readLayout(r, func(d oci.Digest, size int64, content io.Reader) error {
 		im.sizes[d] = size
-		err := im.Registry.StoreBlob(ctx, d, content)
-		if _, damaged := errors.AsType[*oci.MismatchError](err); damaged {
-			return invalid("%s is damaged", blobPath(d))
-		}
-		return err
+		return describeDamage(d, im.Registry.StoreBlob(ctx, d, content))
 	})
 	if err != nil {
 		return nil, err
@@ -100,13 +93,6 @@ func (im *Import) Run(ctx context.Context, r io.Reader) ([]oci.Image, error) {
 	}
 	if err := im.nameEntries(entries, given); err != nil {
 		return nil, err
-	}
-
-	imports := slices.DeleteFunc(slices.Clone(im.names), func(name oci.Image) bool {
-		return im.Registry.Hosts(name.Repository)
-	})
-	if len(imports) > maxImports {
-		return nil, invalid("the archive contains more than %d images from upstream registries", maxImports)
 	}
 
 	if im.Check != nil {
@@ -123,6 +109,26 @@ func (im *Import) Run(ctx context.Context, r io.Reader) ([]oci.Image, error) {
 	}
 
 	return im.names, nil
+}
+
+// Repair reads the archive from r, and restores the files that the farm's catalog lists. It ignores the names in the
+// archive, and returns the farm's images that the archive contains in full. See hosted.Registry.Repair.
+func Repair(ctx context.Context, registry *hosted.Registry, r io.Reader) ([]oci.Image, error) {
+	return registry.Repair(ctx, func(offer func(oci.Digest, io.Reader) error) error {
+		_, err := readLayout(r, func(d oci.Digest, _ int64, content io.Reader) error {
+			return describeDamage(d, offer(d, content))
+		})
+		return err
+	})
+}
+
+// describeDamage converts a digest mismatch in the archive's file d to imageapi.ErrInvalid. It returns other errors
+// unchanged.
+func describeDamage(d oci.Digest, err error) error {
+	if _, damaged := errors.AsType[*oci.MismatchError](err); damaged {
+		return invalid("%s is damaged", blobPath(d))
+	}
+	return err
 }
 
 // givenName parses Options.Name without adding a default tag. It returns the zero Image if the option is unset.
@@ -193,8 +199,8 @@ func (im *Import) check(ctx context.Context, d oci.Descriptor, depth int) error 
 	if err := errors.Join(ctx.Err(), im.checkFile(d), im.countReference()); err != nil {
 		return err
 	}
-	if depth > maxDepth {
-		return fmt.Errorf("indexes are nested more than %d levels deep", maxDepth)
+	if depth > hosted.MaxNesting {
+		return hosted.ErrNestedTooDeeply
 	}
 
 	m := im.manifests[d.Digest]
@@ -295,7 +301,7 @@ func (im *Import) nameEntries(entries []entry, given oci.Image) error {
 			named = append(named, e)
 		}
 	}
-	if len(named) == 0 {
+	if len(named) == 0 && len(entries) > 0 { // the backup of an empty farm has no entries
 		return invalid("it contains no images")
 	}
 

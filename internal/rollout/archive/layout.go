@@ -37,7 +37,6 @@ const (
 const (
 	maxFiles      = 500_000
 	maxIndexBytes = 32 << 20 // about 80,000 names
-	maxDepth      = 8        // levels of nested indexes
 	// maxPadding limits how much trailing data an import reads after the end of the tar archive.
 	maxPadding = 16 << 20
 )

@@ -312,9 +312,8 @@ func TestImportNeedsReplaceForPinnedOrHostedTags(t *testing.T) {
 	})
 }
 
-// The pin already matches the archive, but the import would also move the stored tag away from the newer version,
-// which retention could then delete.
-func TestImportNeedsReplaceForRolledBackTag(t *testing.T) {
+// The pin already matches the archive. If the import moved the stored tag, retention could delete the newer version.
+func TestImportLeavesRolledBackTagAlone(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.RolloutFarm(t, 1, func(_ int, c *node.Config) {
 			all, err := auth.ParsePattern("*")
@@ -327,37 +326,18 @@ func TestImportNeedsReplaceForRolledBackTag(t *testing.T) {
 		newer := app.PushSmallImage(9176, "stable").Digest
 		pinAt(t, f, app.Name+":stable", older)
 
-		_, err := f.Nodes[0].Admin().ImportImages(t.Context(), imageapi.Import{}, bytes.NewReader(archive))
-		wantAdminStatus(t, "import over a rolled-back tag", err, http.StatusConflict)
+		for _, replace := range []bool{false, true} {
+			if r := testfarm.ImportInto(t, f, archive, imageapi.Import{Replace: replace}); len(r.Replaced) > 0 {
+				t.Errorf("import replaced %+v; want no replacements", r.Replaced)
+			}
+		}
 
 		prune(t, f)
-		testfarm.NoError(t, app.Pull(newer.String()))
-	})
-}
-
-// p2pctl recognizes a rolled-back tag by its pin, so the result must include that pin even if it omits the image.
-func TestImportReportsPinsOfUnlistedImages(t *testing.T) {
-	testfarm.Test(t, func(t *testing.T) {
-		f := testfarm.RolloutFarm(t, 1)
-		app := testfarm.HostedAt(t, f.Nodes[0], "team/app")
-		stable := app.Name + ":stable"
-		older := testfarm.RandomImage(t, 9177, "amd64")
-		layout := testfarm.LayoutOf(t, older, stable)
-		testfarm.ImportInto(t, f, layout.Tar(t), imageapi.Import{})
-		app.PushSmallImage(9178, "stable")
-		pinAt(t, f, stable, older.Digest)
-
-		var entries []v1.Descriptor
-		for i := range imageapi.MaxListed {
-			entries = append(entries, testfarm.NamedAs(older, fmt.Sprint("farm.internal/other:", i)))
+		testfarm.RunImageCommand(t, f, imageapi.Unpin, app.Name+":stable", imageapi.Request{})
+		if got := app.Resolved("stable"); got != newer.String() {
+			t.Errorf("tag after the pin ended = %s; want the newer push %s", got, newer)
 		}
-		archive := layout.WithIndex(t, append(entries, testfarm.NamedAs(older, stable))...).Tar(t)
-
-		r := testfarm.ImportInto(t, f, archive, imageapi.Import{Replace: true})
-		if !r.Truncated || len(r.Replaced) != 1 || len(r.Pins) != 1 || r.Pins[0].Name != r.Replaced[0].Name {
-			t.Errorf("import replaced %v with pins %v, truncated: %t; want %s in both lists, truncated",
-				r.Replaced, r.Pins, r.Truncated, stable)
-		}
+		testfarm.NoError(t, app.Pull("stable"))
 	})
 }
 

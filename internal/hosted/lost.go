@@ -1,0 +1,95 @@
+package hosted
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"io"
+	"math"
+	"slices"
+
+	"golang.org/x/sync/errgroup"
+
+	"github.com/pullonce/pullonce/internal/blobstore"
+	"github.com/pullonce/pullonce/internal/catalog"
+	"github.com/pullonce/pullonce/internal/imageapi"
+	"github.com/pullonce/pullonce/internal/oci"
+)
+
+// parallelRepairs is how many restored blobs are copied to other servers concurrently.
+const parallelRepairs = 4
+
+// storedContent returns the manifests and blobs that the farm stores for manifest d in the given repository.
+func storedContent(v catalog.View, repository string, d oci.Digest) (digests []oci.Digest) {
+	sizes := map[oci.Digest]int64{}
+	addContent(v, repository, d, sizes, func(*catalog.Manifest) bool { return true })
+	for part := range sizes {
+		if v.Holds(part) { // a layer with an external URL need not be stored
+			digests = append(digests, part)
+		}
+	}
+	return digests
+}
+
+// checkNotLost returns imageapi.ErrRefused if no live server has one of a hosted image's manifests or blobs.
+func (r *Registry) checkNotLost(ctx context.Context, image oci.Image) error {
+	v, err := r.catalog.Content(ctx)
+	if err != nil {
+		return err
+	}
+
+	for _, d := range storedContent(v, image.Repository.Path, image.Digest) {
+		// The content may have been restored since the last check, which Replicate would confirm.
+		if r.replicas.IsLost(d) && r.replicas.Replicate(ctx, d, "") != nil {
+			return fmt.Errorf("%w: %s is lost: no live server has %s", imageapi.ErrRefused, image.ByDigest(), d)
+		}
+	}
+	return nil
+}
+
+// Repair restores lost content without changing the catalog. It calls read, which must pass each available file to
+// offer. Repair stores and replicates the files that the catalog lists, and ignores the others. offer returns an
+// *oci.MismatchError for a damaged file.
+//
+// Repair returns the hosted and imported images whose files were all offered. After an error, the files that were
+// already restored remain. It must be called on a server.
+func (r *Registry) Repair(
+	ctx context.Context, read func(offer func(oci.Digest, io.Reader) error) error,
+) ([]oci.Image, error) {
+	v, err := r.catalog.Latest(ctx)
+	if err != nil {
+		return nil, err
+	}
+
+	mediaTypes := map[oci.Digest]string{}
+	for _, repository := range v.Repositories("", math.MaxInt) {
+		for m := range v.Manifests(repository) {
+			mediaTypes[m.Descriptor.Digest] = m.Descriptor.MediaType
+		}
+	}
+
+	var copies errgroup.Group
+	copies.SetLimit(parallelRepairs)
+	restored := map[oci.Digest]bool{}
+	err = read(func(d oci.Digest, content io.Reader) error {
+		if !v.Holds(d) {
+			return nil
+		}
+		if err := r.storeBlob(ctx, d, content, blobstore.Origin{MediaType: mediaTypes[d], Hosted: true}); err != nil {
+			return err
+		}
+
+		restored[d] = true
+		copies.Go(func() error { return r.replicas.Replicate(ctx, d, "") })
+		return nil
+	})
+	if err := cmp.Or(err, copies.Wait()); err != nil {
+		return nil, err
+	}
+
+	isMissing := func(d oci.Digest) bool { return !restored[d] }
+	return slices.DeleteFunc(r.Contents(v), func(image oci.Image) bool {
+		return isMissing(image.Digest) ||
+			slices.ContainsFunc(storedContent(v, r.StorageOf(image.Repository).Path, image.Digest), isMissing)
+	}), nil
+}
