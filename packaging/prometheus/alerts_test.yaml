@@ -65,3 +65,16 @@ tests:
           - {labels: '{alertname="PullonceNoSpaceForImage", instance="bad"}', value: 1}
           - {labels: '{alertname="PullonceRingsDiffer", instance="bad"}', value: 1}
           - {labels: '{alertname="PulloncePullsFail", instance="bad"}', value: 1}
+
+  # A host that pulls only during deployments must alert about a single failed deployment.
+  - interval: 1m
+    input_series:
+      - {series: 'p2pd_pulls_total{job="p2pd", instance="rare", result="failed"}', values: 0x9 1x50}
+      - {series: 'p2pd_pulls_total{job="p2pd", instance="rare", result="ok"}', values: 0x60}
+      - {series: 'p2pd_warnings{job="p2pd", instance="rare", kind="alarm"}', values: 0x9 1x4 0x45}
+    promql_expr_test:
+      - expr: count by (alertname) (max_over_time(ALERTS{alertstate="firing"}[1h]))
+        eval_time: 1h
+        exp_samples:
+          - {labels: '{alertname="PullonceAlarm"}', value: 1}
+          - {labels: '{alertname="PulloncePullsFail"}', value: 1}

@@ -18,7 +18,7 @@ groups:
           runbook_url: https://github.com/pullonce/pullonce/blob/main/docs/runbook.md#network
       - alert: PullonceAlarm
         expr: p2pd_warnings{kind="alarm"} > 0
-        for: 5m
+        for: 3m # the alarm about a failed pull of a pinned image lasts 5 minutes
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} reports a problem: run p2pctl status"
@@ -100,8 +100,8 @@ groups:
           summary: "{{ $labels.instance }} disagrees with its peers about the hash ring that assigns blobs to nodes"
           runbook_url: https://github.com/pullonce/pullonce/blob/main/docs/runbook.md#ring
       - alert: PulloncePullsFail
-        expr: sum by (job, instance) (rate(p2pd_pulls_total{result="failed"}[10m])) > sum by (job, instance) (rate(p2pd_pulls_total[10m])) / 10
-        for: 15m
+        expr: sum by (job, instance) (rate(p2pd_pulls_total{result="failed"}[30m])) > sum by (job, instance) (rate(p2pd_pulls_total[30m])) / 10
+        for: 15m # shorter than the window, because a host may pull only during deployments
         labels: {severity: warning}
         annotations:
           summary: "More than 10% of pulls on {{ $labels.instance }} are failing"
