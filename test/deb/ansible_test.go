@@ -132,8 +132,9 @@ func failedTasks(out string) string {
 	return strings.Join(regexp.MustCompile(`(?m)^(fatal:|failed:|\[ERROR\]).*`).FindAllString(out, -1), "\n")
 }
 
-// mustFail checks that a script fails, prints the given message and does not print a token.
-func (c controller) mustFail(t *testing.T, message, script string) {
+// mustFail checks that a script fails, prints the given message and does not print a token. It returns the
+// output.
+func (c controller) mustFail(t *testing.T, message, script string) string {
 	t.Helper()
 	out, err := c.try(script)
 	systemtest.Notef(t, "%s\n%s", script, out)
@@ -143,6 +144,16 @@ func (c controller) mustFail(t *testing.T, message, script string) {
 	}
 	if anyToken.MatchString(out) {
 		t.Errorf("%s leaked token %s in its output", script, anyToken.FindString(out))
+	}
+	return out
+}
+
+// mustRejectTokens checks that a playbook stops at the tokens in dir before it has changed any host.
+func (c controller) mustRejectTokens(t *testing.T, play, dir string) {
+	t.Helper()
+	out := c.mustFail(t, "is revoked, or a server belongs to another farm", play+" -e pullonce_token_dir=$PWD/"+dir)
+	if changed := regexp.MustCompile(`.* changed=[1-9].*`).FindAllString(out, -1); len(changed) > 0 {
+		t.Errorf("playbook with the tokens in %s changed hosts: %q; want no change", dir, changed)
 	}
 }
 
@@ -293,8 +304,28 @@ func TestAnsibleManagesFarmFromInstallToRemoval(t *testing.T) {
 			control.mustFail(t, "The farm already has tokens", upgrade+" -e pullonce_token_dir="+t.TempDir())
 		}},
 		{"token rotation without hosted images", func(t *testing.T) {
-			control.run(t, rotate)
+			control.run(t, "cp -r pullonce-tokens old-tokens; "+rotate)
 			a.until("", "docker tag app:1 "+hostedImage+" && docker push "+hostedImage)
+		}},
+		{"install fails with outdated tokens", func(t *testing.T) {
+			control.mustRejectTokens(t, install, "old-tokens")
+
+			// install.yml sets up the hosts that are not ready first, and all at the same time.
+			b.run("systemctl stop p2pd")
+			control.mustRejectTokens(t, install, "old-tokens")
+			b.run("! systemctl is-active p2pd && systemctl start p2pd")
+			b.until("", "curl -f http://127.0.0.1:5080/readyz")
+		}},
+		{"install fails with revoked agent token", func(t *testing.T) {
+			token := strings.TrimSpace(a.run("p2pctl token create 2>/dev/null"))
+			a.run("p2pctl token revoke " + strings.Split(token, ".")[1])
+			control.run(t, "cp -r pullonce-tokens revoked-tokens")
+			control.write(t, "revoked-tokens/agent.token", token)
+			control.mustRejectTokens(t, install, "revoked-tokens")
+		}},
+		{"token check tolerates dead server", func(t *testing.T) {
+			control.write(t, "dead.yml", "pullonce_servers: {hosts: {dead: {ansible_host: 127.0.0.1, ansible_port: 1}}}")
+			control.run(t, upgrade+" -i dead.yml --check --limit "+c.Addr().String())
 		}},
 		{"rolling upgrade", func(t *testing.T) {
 			// Add an unknown key that p2pd would reject, to check that the upgrade replaces the configuration file.

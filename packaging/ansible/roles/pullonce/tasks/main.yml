@@ -7,6 +7,10 @@
     fail_msg: Add at least one host to the pullonce_servers inventory group. Three hosts are recommended.
     quiet: true
 
+- name: Check the control node's tokens
+  ansible.builtin.include_tasks: current_tokens.yml
+  when: (pullonce_token_dir ~ '/server.token') is file
+
 - name: Install the package
   ansible.builtin.import_tasks: package.yml
 
