@@ -1012,6 +1012,10 @@ components:
           items:
             type: string
           type: array
+        public_pins:
+          items:
+            type: string
+          type: array
         schema_version:
           type: integer
         skipped:

@@ -13,6 +13,7 @@ import (
 	"github.com/pullonce/pullonce/internal/catalog"
 	"github.com/pullonce/pullonce/internal/hosted"
 	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/internal/rollout"
 )
 
 // CatalogStatus returns this node's view of the catalog and its voters, without querying other nodes.
@@ -65,11 +66,12 @@ func (o adminBackend) BackUpCatalog(ctx context.Context, w io.Writer) error {
 // content.
 func (o adminBackend) RestoreCatalog(ctx context.Context, opts adminapi.Restore) (adminapi.RestoreReport, error) {
 	restored, err := o.n.catalog.Restore(ctx, catalog.RestoreOptions{
-		Backup:   opts.Backup,
-		SetAside: opts.PreRotation,
-		Empty:    opts.Empty,
-		Force:    opts.Force,
-		Settings: []catalog.Setting{hosted.CollectionPause()},
+		Backup:    opts.Backup,
+		SetAside:  opts.PreRotation,
+		Empty:     opts.Empty,
+		Force:     opts.Force,
+		Settings:  []catalog.Setting{hosted.CollectionPause()},
+		CheckUndo: o.n.checkUndo,
 	})
 	if err != nil {
 		return adminapi.RestoreReport{}, o.adminError(err)
@@ -88,7 +90,11 @@ func (o adminBackend) RestoreCatalog(ctx context.Context, opts adminapi.Restore)
 		report.Users = append(report.Users, strings.TrimPrefix(user.Key, access.UserKeys))
 	}
 	for pin := range content.Pins() {
-		report.Pins = append(report.Pins, pin.Name+"@"+pin.Digest.String())
+		name := pin.Name + "@" + pin.Digest.String()
+		report.Pins = append(report.Pins, name)
+		if rollout.WasPinnedAsPublic(content, pin) {
+			report.PublicPins = append(report.PublicPins, name)
+		}
 	}
 
 	return report, nil

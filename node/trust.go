@@ -13,6 +13,7 @@ import (
 	"github.com/pullonce/pullonce/internal/farm/gossip"
 	"github.com/pullonce/pullonce/internal/farm/member"
 	"github.com/pullonce/pullonce/internal/farm/trust"
+	"github.com/pullonce/pullonce/internal/mirror"
 )
 
 var (
@@ -69,10 +70,10 @@ func (n *Node) adoptDataDir() error {
 	return n.trust.Save()
 }
 
-// forgetFarm deletes all state received from the previous farm's servers. It keeps blobs, because they are verified by
+// forgetFarm discards the state received from the previous farm's servers. It keeps blobs, because they are verified by
 // digest.
 func (n *Node) forgetFarm() error {
-	n.store.DropRecords() // upstream metadata supplied by the old servers
+	mirror.ForgetFarm(n.store, n.server)
 	var errs []error
 	for _, name := range []string{addressesFile, planFile, savingsFile} {
 		errs = append(errs, os.RemoveAll(filepath.Join(n.cfg.DataDir, name)))

@@ -29,14 +29,16 @@ exception. When a server's token or name changes, it keeps a copy of its old cat
 no user has written to the current catalog, the command restores that copy instead.
 
 With FILE (- for stdin), it restores from a backup, and changes made since the backup are
-lost. With --empty, it discards all users, pins and pushed images.
+lost. If a server still has such changes, the command lists them and requires --force.
+With --empty, it discards all users, pins and pushed images.
 
 The command lists the new catalog's users and pins. Review them if a server was compromised.`,
 		Args: cobra.MaximumNArgs(1),
 		RunE: a.command(func(ctx context.Context, args []string) error { return a.restore(ctx, args, opts) }),
 	}
 
-	cmd.Flags().BoolVar(&opts.Force, "force", false, "replace the catalog even if it is working and contains user data")
+	cmd.Flags().BoolVar(&opts.Force, "force", false,
+		"replace the catalog even if it is working and contains user data, or has changed since the backup")
 	cmd.Flags().BoolVar(&opts.PreRotation, "pre-rotation", false,
 		"restore the catalog that the servers had before their token changed")
 	cmd.Flags().BoolVar(&opts.Empty, "empty", false, "start with an empty catalog: no users, pins or pushed images")
@@ -99,6 +101,9 @@ func restoreText(r adminapi.RestoreReport) string {
 		fmt.Fprintf(&out, "  user %s\n", printable(user))
 	}
 	for _, pin := range r.Pins {
+		if slices.Contains(r.PublicPins, pin) {
+			pin += " (public)"
+		}
 		fmt.Fprintf(&out, "  pin  %s\n", printable(pin))
 	}
 	return out.String()

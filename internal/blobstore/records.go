@@ -173,12 +173,14 @@ func (r *records) RecordKeys(kind string) []string {
 // DropRecord deletes a record, if it exists.
 func (r *records) DropRecord(kind, key string) { r.delete(kind+"\x00"+key, nil) }
 
-// DropRecords deletes all records and flushes the index. Call it when the node leaves a farm, to discard the upstream
-// metadata that the farm's servers supplied.
-func (r *records) DropRecords() {
+// DropRecords deletes all records except those of the given kinds, and flushes the index. Call it when the node leaves
+// a farm, to discard the upstream metadata that the farm's servers supplied.
+func (r *records) DropRecords(except ...string) {
 	r.mu.Lock()
 	for name := range r.known {
-		r.remove(name)
+		if kind, _, _ := strings.Cut(name, "\x00"); !slices.Contains(except, kind) {
+			r.remove(name)
+		}
 	}
 	r.mu.Unlock()
 	_ = r.index.Flush() // on failure, Run retries the flush and raises an alarm

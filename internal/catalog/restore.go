@@ -39,6 +39,9 @@ type RestoreOptions struct {
 	Empty    bool      // start without content
 	Force    bool      // replace the catalog even if it has a quorum and user data
 	Settings []Setting // written to the new catalog before it starts
+	// CheckUndo, if set, is called for each later version of the backup's catalog that a server has, unless Force is
+	// true. If it returns an error, Restore makes no changes and returns that error.
+	CheckUndo func(backup, later View) error
 }
 
 // Restored describes the result of Restore.
@@ -80,6 +83,15 @@ func (c *Catalog) Restore(ctx context.Context, o RestoreOptions) (Restored, erro
 		return Restored{}, fmt.Errorf("restore catalog: %w", err)
 	}
 
+	for _, later := range c.laterVersions(ctx, o, from.Content, replies) {
+		if !o.Force && o.CheckUndo != nil {
+			if err := o.CheckUndo(from.Content, later); err != nil {
+				return Restored{}, err
+			}
+		}
+		replaced = append(replaced, later.Replaced()...) // it may have been set aside, and so be missing from replies
+	}
+
 	if attachment := from.Content.Attachment(); len(attachment) > 0 && c.deps.RestoreAttachment != nil {
 		if err := c.deps.RestoreAttachment(attachment); err != nil {
 			return Restored{}, fmt.Errorf("restore catalog: %w", err)
@@ -102,6 +114,29 @@ func (c *Catalog) Restore(ctx context.Context, o RestoreOptions) (Restored, erro
 
 	c.pollServers()
 	return from, nil
+}
+
+// laterVersions returns the servers' current catalog and the catalog that they have set aside, provided that each is
+// related to o.Backup and not older. It ignores errors, because a broken server must not prevent the use of a backup.
+func (c *Catalog) laterVersions(
+	ctx context.Context, o RestoreOptions, backup View, replies map[string]*catalogpb.HelloReply,
+) (later []View) {
+	if o.Backup == nil {
+		return nil
+	}
+
+	ancestors := backup.Replaced()
+	isAncestor := func(id string) bool { return slices.Contains(ancestors, id) }
+	for _, setAside := range []bool{false, true} {
+		own, err := c.contentFor(ctx, RestoreOptions{SetAside: setAside, Force: true}, replies)
+		if err != nil || own.Content.Time().Before(backup.Time()) {
+			continue
+		}
+		if slices.ContainsFunc(own.Content.Replaced(), isAncestor) {
+			later = append(later, own.Content)
+		}
+	}
+	return later
 }
 
 // hasQuorum probes the voters listed in the leader's reply and reports whether a majority respond. The reply alone is

@@ -22,6 +22,7 @@
 //	verify.go      verifies that an upstream has content that is hosted or private elsewhere
 //	rejections.go  determines what can still be served after an upstream rejection
 //	copies.go      replicates entries between servers for use during outages
+//	former.go      recovers the entries of pinned images after the farm's tokens are replaced
 //	stamp.go       determines which of two entries is newer
 //	identities.go  selects the credentials for a request
 //

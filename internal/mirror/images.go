@@ -14,6 +14,7 @@ import (
 
 	"github.com/pullonce/pullonce/internal/farm/timing"
 	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/internal/upstream"
 	"github.com/pullonce/pullonce/transfer"
 )
 
@@ -56,6 +57,25 @@ func (c Images) ImportedTag(ctx context.Context, repo oci.Repository, tag string
 // returns false if the query fails. Unlike [Mirror.Allow], it does not report the failure as a failed pull.
 func (c Images) IsPublic(ctx context.Context, repo oci.Repository, d oci.Digest) bool {
 	return c.m.backendFor(ctx, digestKey(repo, d)).isPublic(ctx)
+}
+
+// ConfirmPublic reports whether the upstream supplies the image's manifest without credentials. A node that has egress
+// asks the upstream itself, because a compromised server could have forged the cached entry. ConfirmPublic returns false
+// for a manifest that is not cached, and during an outage.
+func (c Images) ConfirmPublic(ctx context.Context, image oci.Image) bool {
+	k := digestKey(image.Repository, image.Digest)
+	client, err := c.m.upstreams.client(k.repo)
+	if err != nil || !c.m.upstreams.wasPublic(k) {
+		return false
+	}
+	if !c.m.names.hasEgress {
+		return true
+	}
+
+	ctx, cancel := context.WithTimeout(ctx, timing.DirectRequestWait)
+	defer cancel()
+	_, err = probe(ctx, client.As(upstream.Anonymous()), k)
+	return err == nil
 }
 
 // WasOpen reports whether an upstream manifest is readable by all clients, according to the latest entry on this node

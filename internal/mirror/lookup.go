@@ -132,6 +132,7 @@ func (n *resolver) startLinkCheck(ctx context.Context, k cacheKey) {
 func (n *resolver) afterFailure(
 	ctx context.Context, k cacheKey, r requestAuth, err error, mayResolveDirectly bool,
 ) (entry, error) {
+	n.reinstatePinned(ctx, k, err)
 	switch {
 	// Fall back to the last known entry if the result is inconclusive. This covers connection failures, timeouts, 408,
 	// 429 and 5xx statuses, HTML pages, and rejections that do not invalidate the cache.

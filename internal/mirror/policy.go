@@ -28,6 +28,8 @@ type Pins interface {
 	KeptDigest(repo oci.Repository, tag string) (d oci.Digest, since time.Time)
 	// IsPinned reports whether d belongs to a pinned image in repo.
 	IsPinned(repo oci.Repository, d oci.Digest) bool
+	// IsPinnedAsPublic reports whether d belongs to an image in repo that was public when it was pinned.
+	IsPinnedAsPublic(ctx context.Context, repo oci.Repository, d oci.Digest) (bool, error)
 	// PullFailed records a failed pull of a manifest or blob.
 	PullFailed(repo oci.Repository, d oci.Digest, err error)
 }
@@ -50,6 +52,10 @@ type emptyPolicy struct{}
 
 func (emptyPolicy) Pinned(context.Context, oci.Repository, string) (oci.Digest, bool) {
 	return oci.Digest{}, false
+}
+
+func (emptyPolicy) IsPinnedAsPublic(context.Context, oci.Repository, oci.Digest) (bool, error) {
+	return false, nil
 }
 
 func (emptyPolicy) KeptDigest(oci.Repository, string) (oci.Digest, time.Time) {

@@ -270,6 +270,10 @@ func (s upstreamBackend) allowFarm(ctx context.Context) error {
 	}
 
 	_, err = s.m.names.lookUp(ctx, s.cacheKey, withoutCredentials)
+	if err != nil && s.m.names.isReinstatedPrivate(ctx, s.cacheKey) {
+		return nil
+	}
+
 	mayBePrivate := credentialMayHelp(err) || isOutage(err)
 	if !mayBePrivate || !client.HasCredentials(s.repo.Path) {
 		return explainDenial(s.repo, err)

@@ -32,6 +32,7 @@ type change struct {
 	Replace   bool
 	Block     imageapi.Block
 	Ended     []oci.Image
+	Public    []oci.Image
 }
 
 const (
@@ -152,7 +153,7 @@ func (l *leader) decideImage(v catalog.View, q change, image oci.Image) ([]catal
 	}
 
 	put := catalog.PutPin{Name: name, Digest: image.Digest, Until: q.expiry()}
-	actions := slices.Concat([]catalog.Action{put}, unmarkHold(v, image), recordPin(v, image, q))
+	actions := slices.Concat([]catalog.Action{updatePinRecord(v, image, q), put}, unmarkHold(v, image), recordPin(v, image, q))
 	if pinned && old.Digest != image.Digest {
 		actions = append(actions, deleteWarmupJobs(v, image.At(old.Digest))...)
 	}
@@ -274,8 +275,8 @@ func (l *leader) forget(ctx context.Context, images []oci.Image) error {
 	})
 }
 
-// deleteExpired deletes expired warm-up jobs, running-image records and pin histories if this node is the leader. It
-// ignores errors, because the next call retries.
+// deleteExpired deletes expired warm-up jobs, running-image records, and pin histories and records if this node is the
+// leader. It ignores errors, because the next call retries.
 func (l *leader) deleteExpired(ctx context.Context) {
 	if !l.deps.Members.Self().Server {
 		return
@@ -289,7 +290,7 @@ func (l *leader) deleteExpired(ctx context.Context) {
 }
 
 func expiredSettings(v catalog.View) []string {
-	keys := oldPinHistories(v)
+	keys := slices.Concat(oldPinHistories(v), unusedPinRecords(v))
 	for _, w := range warmupJobsIn(v, state.WarmKeys) {
 		if expired(w.Until) {
 			keys = append(keys, w.key())

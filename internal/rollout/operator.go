@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"sync"
 	"time"
 
 	"github.com/pullonce/pullonce/internal/farm/member"
@@ -300,8 +301,31 @@ func (o *Operator) Pin(ctx context.Context, q imageapi.Request) (imageapi.Result
 		}
 	}
 
-	return o.publish(ctx,
-		change{Kind: changePin, Images: images, Duration: seconds(q.TTLSeconds), IfPinned: q.IfPinned, User: q.User})
+	return o.publish(ctx, change{
+		Kind:     changePin,
+		Images:   images,
+		Duration: seconds(q.TTLSeconds),
+		IfPinned: q.IfPinned,
+		User:     q.User,
+		Public:   o.publicImages(ctx, images),
+	})
+}
+
+// publicImages returns the images that the upstream supplies without credentials. It checks them concurrently, so that
+// an unresponsive upstream delays a pin only once.
+func (o *Operator) publicImages(ctx context.Context, images []oci.Image) []oci.Image {
+	public := make([]oci.Image, len(images))
+	var checks sync.WaitGroup
+	for i, image := range images {
+		checks.Go(func() {
+			if o.deps.Images.ConfirmPublic(ctx, image) {
+				public[i] = image
+			}
+		})
+	}
+
+	checks.Wait()
+	return slices.DeleteFunc(public, func(image oci.Image) bool { return image.Digest.IsZero() })
 }
 
 // Unpin removes the pins on the tags in q.Images. It returns oci.ErrNotFound if a tag is not pinned.

@@ -62,6 +62,7 @@ func (c change) encode() *rolloutpb.ChangeRequest {
 		Automatic:  c.Automatic,
 		Replace:    c.Replace,
 		Ended:      oci.Strings(c.Ended),
+		Public:     oci.Strings(c.Public),
 	}
 
 	if b := c.Block; !b.Digest.IsZero() {
@@ -84,6 +85,7 @@ func decodeChange(q *rolloutpb.ChangeRequest) (change, error) {
 	images, imagesErr := parseAll(q.GetImages(), oci.ParseImage)
 	ifPinned, pinsErr := parseAll(q.GetIfPinned(), oci.ParseImage)
 	ended, endedErr := parseAll(q.GetEnded(), oci.ParseImage)
+	public, publicErr := parseAll(q.GetPublic(), oci.ParseImage)
 	block, blockErr := decodeBlock(q.GetBlock())
 
 	return change{
@@ -102,7 +104,8 @@ func decodeChange(q *rolloutpb.ChangeRequest) (change, error) {
 		Replace:   q.GetReplace(),
 		Block:     block,
 		Ended:     ended,
-	}, errors.Join(imagesErr, pinsErr, endedErr, blockErr)
+		Public:    public,
+	}, errors.Join(imagesErr, pinsErr, endedErr, publicErr, blockErr)
 }
 
 func decodeBlock(b *rolloutpb.Block) (imageapi.Block, error) {

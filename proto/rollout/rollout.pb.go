@@ -1365,6 +1365,7 @@ type ChangeRequest struct {
 	Replace       bool                   `protobuf:"varint,13,opt,name=replace,proto3" json:"replace,omitempty"`                        // set tags: allow overwriting pinned and hosted tags
 	Block         *Block                 `protobuf:"bytes,14,opt,name=block,proto3" json:"block,omitempty"`                             // block, unblock
 	Ended         []string               `protobuf:"bytes,15,rep,name=ended,proto3" json:"ended,omitempty"`                             // block: images whose pins and warm-up jobs are removed
+	Public        []string               `protobuf:"bytes,16,rep,name=public,proto3" json:"public,omitempty"`                           // pin: the images that the upstream supplies without credentials
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1500,6 +1501,13 @@ func (x *ChangeRequest) GetBlock() *Block {
 func (x *ChangeRequest) GetEnded() []string {
 	if x != nil {
 		return x.Ended
+	}
+	return nil
+}
+
+func (x *ChangeRequest) GetPublic() []string {
+	if x != nil {
+		return x.Public
 	}
 	return nil
 }
@@ -2166,7 +2174,7 @@ const file_proto_rollout_rollout_proto_rawDesc = "" +
 	"\x04name\x18\x04 \x01(\tR\x04name\x12\x16\n" +
 	"\x06reason\x18\x05 \x01(\tR\x06reason\x12\x19\n" +
 	"\bsince_ns\x18\x06 \x01(\x03R\asinceNs\x12\"\n" +
-	"\frepositories\x18\a \x03(\tR\frepositories\"\xe8\x05\n" +
+	"\frepositories\x18\a \x03(\tR\frepositories\"\x80\x06\n" +
 	"\rChangeRequest\x128\n" +
 	"\x04kind\x18\x01 \x01(\x0e2$.pullonce.rollout.ChangeRequest.KindR\x04kind\x12\x16\n" +
 	"\x06images\x18\x02 \x03(\tR\x06images\x12\x12\n" +
@@ -2184,7 +2192,8 @@ const file_proto_rollout_rollout_proto_rawDesc = "" +
 	"\tautomatic\x18\f \x01(\bR\tautomatic\x12\x18\n" +
 	"\areplace\x18\r \x01(\bR\areplace\x12-\n" +
 	"\x05block\x18\x0e \x01(\v2\x17.pullonce.rollout.BlockR\x05block\x12\x14\n" +
-	"\x05ended\x18\x0f \x03(\tR\x05ended\"\x88\x02\n" +
+	"\x05ended\x18\x0f \x03(\tR\x05ended\x12\x16\n" +
+	"\x06public\x18\x10 \x03(\tR\x06public\"\x88\x02\n" +
 	"\x04Kind\x12\x14\n" +
 	"\x10KIND_UNSPECIFIED\x10\x00\x12\f\n" +
 	"\bKIND_PIN\x10\x01\x12\x0e\n" +

@@ -6,6 +6,7 @@ import (
 	"os"
 	"regexp"
 	"slices"
+	"strings"
 	"testing"
 )
 
@@ -85,4 +86,20 @@ func documents(t *testing.T, root fs.FS) []string {
 		t.Fatalf("documents = %q; want them to include docs/security.md and README.md", all)
 	}
 	return all
+}
+
+// Clients must stop trusting a compromised server before they get new passwords, or they send those passwords to it.
+func TestRecoveryStepsChangePasswordsLast(t *testing.T) {
+	page, err := os.ReadFile("../../docs/security.md")
+	if err != nil {
+		t.Fatal(err)
+	}
+
+	_, rest, _ := strings.Cut(string(page), "### Replace the server token")
+	for _, step := range []string{"P2PCTL_ADDRESS", "p2pctl init", "p2pctl ca`", "Change all user passwords"} {
+		var isFound bool
+		if _, rest, isFound = strings.Cut(rest, step); !isFound {
+			t.Fatalf("the steps for replacing the server token lack %q after the earlier steps", step)
+		}
+	}
 }

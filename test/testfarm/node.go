@@ -215,6 +215,19 @@ func (f *Farm) NewTokens() {
 	f.AgentToken = secret.NewAgentToken(time.Time{})
 }
 
+// RotateTokens moves all nodes to a new farm, and gives the servers time to bootstrap an empty catalog.
+func (f *Farm) RotateTokens() {
+	f.t.Helper()
+	f.NewTokens()
+	for _, n := range f.Servers() {
+		n.ChangeToken(f.ServerToken)
+	}
+	for _, n := range f.Agents() {
+		n.ChangeToken(f.AgentToken)
+	}
+	time.Sleep(time.Minute)
+}
+
 func (f *Farm) writeToken(path string, t token.Token) {
 	f.t.Helper()
 	f.check(os.WriteFile(path, []byte(t.Text()+"\n"), 0o600))

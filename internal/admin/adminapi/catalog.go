@@ -80,6 +80,8 @@ type RestoreReport struct {
 	Users      List[string] `json:"users"`
 	Pins       List[string] `json:"pins"` // as name@digest
 	Catalog    NodeCatalog  `json:"catalog"`
+	// PublicPins lists the Pins whose images were public when they were pinned.
+	PublicPins []string `json:"public_pins,omitempty"`
 	// Damage describes any corruption in the restored data. Skipped is a lower bound on the number of unreadable log
 	// entries.
 	Damage  string `json:"damage,omitempty"`

@@ -2,6 +2,8 @@ package adminapi
 
 import (
 	"errors"
+	"fmt"
+	"strings"
 	"unicode/utf8"
 
 	"github.com/pullonce/pullonce/internal/imageapi"
@@ -19,6 +21,23 @@ func (e *Error) Error() string { return e.Message }
 // ErrorResponse is the JSON document that carries an Error.
 type ErrorResponse struct {
 	Error *Error `json:"error"`
+}
+
+// An UndoError means that a backup was not restored, because the servers have a later catalog that differs from it.
+type UndoError struct {
+	Changes []string // what the restore would undo, such as "pin docker.io/team/web:stable"
+}
+
+// maxListedChanges limits how many changes the message of an UndoError lists.
+const maxListedChanges = 100
+
+func (e *UndoError) Error() string {
+	listed := strings.Join(e.Changes[:min(len(e.Changes), maxListedChanges)], ", ")
+	if more := len(e.Changes) - maxListedChanges; more > 0 {
+		listed += fmt.Sprintf(" and %d more", more)
+	}
+	return "the servers have a newer catalog, so the backup would undo changes to: " + listed +
+		"; omit the backup to restore the newer catalog, or use --force to undo the changes"
 }
 
 // Errors that an adminserver.Backend may return. The server maps each to an API error code.

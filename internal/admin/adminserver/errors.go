@@ -73,6 +73,9 @@ func toError(err error) *adminapi.Error {
 	if e, ok := errors.AsType[*adminapi.Error](err); ok {
 		return e
 	}
+	if undo, ok := errors.AsType[*adminapi.UndoError](err); ok { // its list must not be truncated
+		return badRequest("%v", undo)
+	}
 
 	for _, known := range backendErrors {
 		if errors.Is(err, known.err) {

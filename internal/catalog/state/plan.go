@@ -31,6 +31,9 @@ const PinHistoryKeys = "pins/"
 // that it is not user data (see View.Written), so it has a prefix that every release treats as expendable.
 const CollectionKey = RunningKeys + "collection"
 
+// PinRecordKeys is the key prefix for what was known when each pin was set. Keys have the form "pinned/REPOSITORY:TAG".
+const PinRecordKeys = "pinned/"
+
 // RunningKeys is the key prefix for images used by running containers. Keys have the form "running/REPOSITORY@DIGEST
 // PLATFORM". Nodes write these settings automatically.
 const RunningKeys = "running/"

@@ -10,6 +10,7 @@ import (
 
 	"github.com/pullonce/pullonce/internal/admin/adminapi"
 	"github.com/pullonce/pullonce/internal/imageapi"
+	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/node"
 	"github.com/pullonce/pullonce/test/testfarm"
 )
@@ -344,5 +345,54 @@ func TestCatalogLossDetectedBeforeFirstPush(t *testing.T) {
 			time.Sleep(100 * time.Millisecond)
 		}
 		wantCatalogLost(t, f)
+	})
+}
+
+// After a token rotation, a backup undoes later changes only if the operator insists. The restored catalog then owns
+// the hosted blobs, even if the backup predates an earlier restore.
+func TestRestoreOlderBackupAfterTokenRotation(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.Start(t, testfarm.Options{Servers: 3})
+		repo := testfarm.HostedAt(t, f.Nodes[0], "team/app")
+		pin := func(d testfarm.Document) {
+			testfarm.RunImageCommand(t, f, imageapi.SetPin, repo.Name+":prod@"+d.Digest.String(), imageapi.Request{})
+		}
+		restore := func(backup []byte) error {
+			request := adminapi.Restore{Backup: bytes.NewReader(backup)}
+			_, err := f.Nodes[0].Admin().RestoreCatalog(t.Context(), request)
+			time.Sleep(10 * time.Second)
+			return err
+		}
+
+		old := repo.PushSmallImage(8330, "v7")
+		pin(old)
+		var backup bytes.Buffer
+		_, err := f.Nodes[0].Admin().BackUpCatalog(t.Context(), &backup)
+		testfarm.NoError(t, err)
+
+		f.RotateTokens()
+		testfarm.NoError(t, restore(backup.Bytes())) // nothing has changed since the backup
+		pin(repo.PushSmallImage(8331, "v12"))
+		testfarm.BlockImage(t, f, repo.Name+":v7@"+old.Digest.String())
+		testfarm.RunImageCommand(t, f, imageapi.SetKeep, repo.Name+":v12", imageapi.Request{})
+		signature := testfarm.ManifestOf(t, oci.MediaTypeOCIIndex, map[string]any{"manifests": []any{}})
+		testfarm.HostedAt(t, f.Nodes[0], "team/signatures").Want(http.StatusCreated, http.MethodPut,
+			"/manifests/"+signature.Digest.String(), bytes.NewReader(signature.Raw), "Content-Type", signature.MediaType)
+		testfarm.SetUser(t, f, f.Nodes[0], "alice", "a")
+
+		f.RotateTokens()
+		want := "changes to: access rules, block " + old.Digest.String() + ", keep rule farm.internal/team/app:v12, " +
+			"pin farm.internal/team/app:prod, user alice, tag farm.internal/team/app:v12, " +
+			"untagged images in farm.internal/team/signatures; omit the backup"
+		if err := restore(backup.Bytes()); err == nil || !strings.Contains(err.Error(), want) {
+			t.Errorf("RestoreCatalog(older backup) = %v; want an error containing %q", err, want)
+		}
+
+		testfarm.RestoreCatalog(t, f, adminapi.Restore{Backup: &backup, Force: true})
+		for _, n := range f.Nodes {
+			if testfarm.HasAlarm(n, "earlier catalog") {
+				t.Errorf("%s still advises a restore; want no such alarm", n.Name())
+			}
+		}
 	})
 }

@@ -1,0 +1,128 @@
+package mirror
+
+import (
+	"cmp"
+	"context"
+	"encoding/json"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/blobstore"
+	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/internal/upstream"
+	"github.com/pullonce/pullonce/transfer/tracker"
+)
+
+// A node that moves to another farm discards its entries, because a compromised server could have forged them. However,
+// if the upstream has deleted a pinned image, its repository links can never be looked up again. A server therefore
+// sets its links aside, and reinstates a link only if the new catalog pins the image and the upstream cannot confirm
+// it. A reinstated link is public only if the pin records that the image was public (P6, P12).
+
+const (
+	formerRecord = "former" // record kind of a link from the previous farm
+	// formerLinkTTL is how long the operator has to restore the pins. It keeps a later pin from reviving a forged link.
+	formerLinkTTL = 7 * 24 * time.Hour
+	// formerPrivateStamp is the stamp of a link that is reinstated as private. It lets any other entry take precedence,
+	// including a reinstated public link, because a public and a private image can share a layer.
+	formerPrivateStamp = 1
+)
+
+// ForgetFarm discards the entries in store. On a server, it sets the repository links aside. It is idempotent.
+func ForgetFarm(store *blobstore.Store, isServer bool) {
+	if !isServer {
+		store.DropRecords()
+		return
+	}
+
+	for _, kind := range []string{manifestRecord, blobRecord} {
+		for _, key := range store.RecordKeys(kind) {
+			if raw, stored, err := store.Record(kind, key); err == nil {
+				store.DropRecord(kind, key) // make room first; the new record is valid if the old one was
+				_ = store.PutRecordAt(formerRecord, kind+" "+key, raw, stored, time.Now().Add(formerLinkTTL))
+			}
+		}
+	}
+	store.DropRecords(formerRecord)
+}
+
+// reinstatePinned is called after a lookup of k has failed with lookupErr. If k is part of a pinned image, it
+// reinstates the previous farm's links for k and for everything that k lists, because other hosts may need other
+// platforms.
+func (n *resolver) reinstatePinned(ctx context.Context, k cacheKey, lookupErr error) {
+	if !n.store.HasRecord(formerRecord, k.String()) {
+		return
+	}
+
+	// A rejection that was recorded before the catalog was restored does not count, because it ignored the pin.
+	known, isKnown := n.cache.get(k)
+	hasEntry := isKnown && (!known.Gone || known.Removed)
+	if hasEntry || !n.policy.IsPinned(k.repo, k.ref.Digest) {
+		return
+	}
+
+	// The lookup may have been anonymous, and the farm's credentials may still be able to confirm the link.
+	client, err := n.upstreams.client(k.repo)
+	if err != nil {
+		return
+	}
+	if !isOutage(lookupErr) && client.HasCredentials(k.repo.Path) {
+		if _, err := probe(ctx, client.As(upstream.Farm()), k); !oci.IsRejection(err) && !isForbidden(k, err) {
+			return
+		}
+	}
+
+	if wasPublic, err := n.policy.IsPinnedAsPublic(ctx, k.repo, k.ref.Digest); err == nil {
+		n.reinstate(ctx, k, wasPublic)
+	}
+}
+
+// reinstate caches the previous farm's links for k and its descendants. They are private unless wasPublic is true.
+func (n *resolver) reinstate(ctx context.Context, k cacheKey, wasPublic bool) {
+	var old entry
+	raw, _, err := n.store.Record(formerRecord, k.String())
+	if err != nil || json.Unmarshal(raw, &old) != nil || old.Gone {
+		return
+	}
+
+	e := entry{
+		Digest:  k.ref.Digest,
+		Size:    old.Size,
+		Private: old.Private || !wasPublic,
+		Shared:  old.Shared,
+		Stamp:   time.Now().UnixNano(),
+		Expired: true,
+	}
+	if e.Private {
+		e.Stamp = formerPrivateStamp
+	}
+	e.At = e.stampTime()
+
+	if k.kind == tracker.GetManifest {
+		body, isHeld := n.findManifest(ctx, e.Digest, true)
+		e.MediaType = cmp.Or(oci.DetectManifestType(body), old.MediaType)
+		e.Size = int64(len(body))
+		m, err := oci.ParseManifest(e.MediaType, body)
+		if !isHeld || err != nil {
+			return
+		}
+
+		// Reinstate the parts first, so that no client starts a pull that it cannot finish.
+		for _, child := range m.Manifests {
+			n.reinstate(ctx, digestKey(k.repo, child.Digest), wasPublic)
+		}
+		for _, blob := range m.Blobs() {
+			n.reinstate(ctx, blobKey(k.repo, blob.Digest), wasPublic)
+		}
+	}
+
+	n.cache.set(k, e)
+}
+
+// isReinstatedPrivate reports whether k belongs to an image that the farm retains, and its newest entry is a private
+// link from the previous farm. Operators may read such content although no credentials work for it.
+func (n *resolver) isReinstatedPrivate(ctx context.Context, k cacheKey) bool {
+	if !n.isKept(k) {
+		return false
+	}
+	e, ok := n.latest(ctx, k, withCredentials)
+	return ok && e.Stamp == formerPrivateStamp
+}
