@@ -342,14 +342,16 @@ func (f *guideFarm) checkClients(clients []guideClient) {
 	}
 }
 
-// checkPuller applies the rules of the guide's first example, whose second user can pull an image but not overwrite it.
+// checkPuller applies the rules of the guide's first example, whose second user can pull an image but not push a tag.
 func (f *guideFarm) checkPuller(server *shell, pusher, puller guideClient) {
 	image := pusher.pushNew("team", 300)
 	server.run("exec <password.txt\n" + f.addPuller)
 
 	puller.run(typePassword(f.lineWith(f.dockerPull, " login ")))
 	puller.wantPull(image, puller.pull)
-	if err := puller.do(image, f.lineWith(f.dockerPush, " push ")); !systemtest.IsAccessDenied(err) {
+
+	const name = "farm.internal:5000/" + guideImage
+	if err := puller.do(image, "docker tag "+name+" "+name+"-copy; docker push "+name+"-copy"); !systemtest.IsAccessDenied(err) {
 		f.t.Errorf("%s: push as the read-only user = %v; want a denial", puller.name, err)
 	}
 }

@@ -103,7 +103,7 @@ func TestRegistryServesRemoteClientsOverTLS(t *testing.T) {
 	}
 
 	upstream := byAddress(0) + "/docker.io/library/app:1"
-	wantError("anonymous push", "log in as a user", podmanWithCA(w.ctx, "push", upstream, byName))
+	wantError("anonymous push", "authentication required", podmanWithCA(w.ctx, "push", upstream, byName))
 	wantError("push with a wrong password", "authentication",
 		podmanWithCA(w.ctx, "push", "--creds", "alice:wrong", upstream, byName))
 	if err := podmanWithCA(w.ctx, "push", "--creds", "alice:secret", upstream, byName); err != nil {
