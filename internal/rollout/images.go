@@ -276,6 +276,10 @@ func (o *Operator) Remove(ctx context.Context, q imageapi.Request) (out imageapi
 		return out, err
 	}
 
+	if err := o.checkRepository(ctx, p, image); err != nil {
+		return out, err
+	}
+
 	// Fall back to a platform-specific digest.
 	if image, err = o.served(ctx, p, images[0], true); errors.Is(err, oci.ErrNotFound) {
 		image, err = o.served(ctx, p, images[0], false)
@@ -295,13 +299,6 @@ func (o *Operator) Remove(ctx context.Context, q imageapi.Request) (out imageapi
 		return out, fmt.Errorf("cannot remove %s from the cache: %w", image, oci.ErrNotFound)
 	}
 
-	// Manifests are found by digest alone, so the operator may have omitted the hosted prefix.
-	isHosted, _ := o.deps.Hosted.Holds(ctx, image.Digest)
-	if isHosted && !images[0].Digest.IsZero() && !o.deps.Images.WasServed(ctx, image.Repository, image.Digest) {
-		return out, fmt.Errorf("%s: %w; a hosted or imported image has this digest: see p2pctl image inspect %s",
-			image, oci.ErrNotFound, image.Digest)
-	}
-
 	if _, err := o.commit(ctx, change{Kind: changeRemove, Images: []oci.Image{image}}); err != nil {
 		return out, err
 	}
@@ -310,6 +307,28 @@ func (o *Operator) Remove(ctx context.Context, q imageapi.Request) (out imageapi
 	out = o.describe(imageapi.Image{Name: image})
 	out.Failed = failed
 	return out, nil
+}
+
+// checkRepository returns oci.ErrNotFound if image has a digest that the farm has only in other repositories. Manifests
+// are stored by digest alone, so a mistyped name or a missing hosted prefix would otherwise go unnoticed.
+func (o *Operator) checkRepository(ctx context.Context, p *imagePlan, image oci.Image) error {
+	if image.Digest.IsZero() || o.deps.Images.WasServed(ctx, image.Repository, image.Digest) {
+		return nil
+	}
+
+	listed, err := o.list(ctx, p, "", filter{digests: []oci.Digest{image.Digest}})
+	isHere := func(i imageapi.Image) bool { return i.Name.Repository == image.Repository }
+	if err != nil || slices.ContainsFunc(listed.Images, isHere) {
+		return err
+	}
+
+	if len(listed.Images) > 0 {
+		return fmt.Errorf("%s: %w; %s has this digest", image, o.notFound(listed.Failed), listed.Images[0].Name.Repository)
+	}
+	if isHosted, _ := o.deps.Hosted.Holds(ctx, image.Digest); isHosted { // a platform of an index is not listed
+		return fmt.Errorf("%s: %w; a hosted or imported image has this digest", image, oci.ErrNotFound)
+	}
+	return nil
 }
 
 // removeCached makes all members remove an image and its parts from their caches. It returns the members that failed.
