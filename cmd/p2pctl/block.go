@@ -21,12 +21,12 @@ func newBlock(a *app) *cobra.Command {
 	var to string
 	var noRollback bool
 	cmd := &cobra.Command{
-		Use:     "block IMAGE|DIGEST",
+		Use:     "block IMAGE@DIGEST|DIGEST",
 		Short:   "Block an image on all hosts",
 		Args:    cobra.ExactArgs(1),
-		Example: "  p2pctl image block team/web:stable --reason backdoor --no-rollback",
+		Example: "  p2pctl image block team/web:stable@9c1e55 --reason backdoor --no-rollback",
 		Long: `p2pctl image block makes every node reject requests for a digest, regardless of the image
-name. If you specify a tag, it blocks the digest that hosts last received for that tag.
+name. A tag alone is not enough, because it may already point to a repaired image.
 Blocking a multi-platform index also blocks its platform images in that repository. The farm
 also stops preloading a blocked image. The exit code is 3 if some members could not be
 reached.
@@ -80,9 +80,6 @@ func (a *app) block(ctx context.Context, q imageapi.Request, to string) error {
 				late, r.Pins[0].Name.ByDigest())
 		}
 
-		if image := r.Images[0].Name; image.Tag != "" {
-			q.Images = []string{image.String()} // block by digest, because the rollback has moved the tag
-		}
 		if r, err = a.imageCommand(ctx, imageapi.SetBlock, q); err != nil {
 			return err
 		}

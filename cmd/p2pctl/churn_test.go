@@ -98,7 +98,7 @@ func TestChurnMakesGoneMembersNotice(t *testing.T) {
 				t.Errorf("%v = %v and printed %q; want exit code 3", c, err, out)
 			}
 		}
-		if r := testfarm.BlockImage(t, f, webStable); len(r.Failed) != 2 {
+		if r := testfarm.BlockImage(t, f, testfarm.Sum256(nil).String()); len(r.Failed) != 2 {
 			t.Errorf("block lists %v as failed; want the 2 gone members", r.Failed)
 		}
 	})

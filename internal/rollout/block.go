@@ -18,8 +18,8 @@ import (
 const maxBlockedManifests, maxBlockedRepositories = 400, 20
 
 // Block makes all nodes reject an image, and removes the image's pins and warm-up jobs. q.Images must contain exactly
-// one name or bare digest. Block returns once all reachable members have stored the change. It works even if the
-// upstream is unavailable. Blocking the same digest again replaces the reason.
+// one digest, with or without a name. Block returns once all reachable members have stored the change. It works even if
+// the upstream is unavailable. Blocking the same digest again replaces the reason.
 //
 // If q.KeepPins is set and the image has a pin other than a hold, Block changes nothing. It then returns the affected
 // pins and an empty Result.Blocks.
@@ -32,8 +32,10 @@ func (o *Operator) Block(ctx context.Context, q imageapi.Request) (out imageapi.
 	if err != nil {
 		return out, err
 	}
-	if image, err = o.resolveToBlock(ctx, p, image); err != nil {
-		return out, err
+	if image.Digest.IsZero() {
+		return out, fmt.Errorf("%w image %s: nothing was blocked, because a tag may already point to a repaired "+
+			"image; specify %[2]s@DIGEST; to find the digest, run p2pctl image ls and p2pctl image inspect %[2]s",
+			imageapi.ErrInvalid, image)
 	}
 
 	b := imageapi.Block{Digest: image.Digest, Name: image.ByTag(), Reason: q.Reason, Since: time.Now().UTC()}
@@ -116,22 +118,6 @@ func (o *Operator) beginBlock(ctx context.Context, q imageapi.Request) (oci.Imag
 	}
 	r := o.follower.fresh(ctx)
 	return image, r.plan, r.err
-}
-
-// resolveToBlock resolves image's tag to the digest that hosts last pulled, because that is the version they are
-// running. It queries the upstream only if the farm has no record of the tag.
-func (o *Operator) resolveToBlock(ctx context.Context, p *imagePlan, image oci.Image) (oci.Image, error) {
-	for _, forAll := range []bool{true, false} { // fall back to a platform-specific digest
-		if served, err := o.served(ctx, p, image, forAll); !errors.Is(err, oci.ErrNotFound) {
-			return served, err
-		}
-	}
-
-	image, err := o.resolve(ctx, image)
-	if errors.Is(err, oci.ErrNotFound) {
-		err = fmt.Errorf("%w; find the digest with p2pctl image ls and block the image by digest", err)
-	}
-	return image, err
 }
 
 // childManifests returns the manifests that an index lists, recursively. On error it returns partial results.

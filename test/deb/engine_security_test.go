@@ -280,7 +280,7 @@ func (e *attackedEngine) checkProxyKeepsPinsAndBlocks(t *testing.T, omitsReason 
 		e.seed++
 		addImage(t, registry, pinned.repo, "1", e.seed)
 		h.run("docker pull " + blocked.name + " && docker rmi " + blocked.name)
-		h.run("p2pctl image block --reason vulnerable " + blocked.name)
+		h.run("p2pctl image block --reason vulnerable " + blocked.name + "@" + blocked.Digest.String())
 
 		e.impostor.switchTo(attack{ports: []int{registryPort}})
 		out := h.run("! docker pull " + e.addPublic(t, name).name + " 2>&1")

@@ -24,7 +24,8 @@ func (w *world) checkBlock(t *testing.T, hosts []*netfarm.Host, standard client)
 	)
 	spec := images.Spec{Compression: images.Gzip, Layers: images.RandomLayers(24, 2048)}
 	image := w.image(t, w.hub, "library/bad", "1", spec)
-	block := []string{w.programs.p2pctl, "--socket", hosts[0].AdminSocket(), "image", "block", bad, "--reason", reason}
+	name := bad + "@" + image.Digest.String()
+	block := []string{w.programs.p2pctl, "--socket", hosts[0].AdminSocket(), "image", "block", name, "--reason", reason}
 	if _, err := hosts[0].Run(w.ctx, netfarm.Spec{Args: block}); err != nil {
 		t.Fatal(err)
 	}

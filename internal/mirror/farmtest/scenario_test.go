@@ -221,7 +221,7 @@ func (st *stage) prepareImage() {
 
 	switch st.image {
 	case "blocked":
-		testfarm.BlockImage(st.t, st.Farm, name)
+		testfarm.BlockImage(st.t, st.Farm, name+"@"+st.current.String())
 	case "pinned":
 		testfarm.RunImageCommand(st.t, st.Farm, imageapi.SetPin, name, imageapi.Request{})
 		st.current = st.push(subjectRepo, "1")

@@ -88,7 +88,7 @@ func TestBlockAppliesToAllNamesAndOperations(t *testing.T) {
 		layer := testfarm.LayerOf("docker.io/"+byDigest, amd.Layers[1])
 		testfarm.AwaitUnpacked(t, f, agent, layer)
 
-		r := testfarm.BlockImage(t, f, testfarm.WebStable)
+		r := testfarm.BlockImage(t, f, testfarm.WebStable+"@"+index.Digest.String())
 		if len(r.Blocks[0].Manifests) != 2 || r.Blocks[0].Incomplete || len(r.Failed) > 0 {
 			t.Errorf("block = %+v; want a complete block with 2 platform manifests and no failed hosts", r)
 		}
@@ -193,7 +193,7 @@ func TestBlockSurvivesUpstreamAndServerOutages(t *testing.T) {
 		deleted := f.Hub.MustFault(hub.Fault{Do: hub.Status, Status: http.StatusNotFound})
 		offline.Stop()
 
-		r := testfarm.BlockImage(t, f, testfarm.WebStable)
+		r := testfarm.BlockImage(t, f, testfarm.WebStable+"@"+bad.Digest.String())
 		if r.Blocks[0].Digest.String() != bad.Digest.String() || r.Blocks[0].Incomplete {
 			t.Errorf("block = %+v; want the cached digest %s", r.Blocks, bad.Digest)
 		}
@@ -282,7 +282,7 @@ func TestBlockClearsImagesWithoutSpace(t *testing.T) {
 			return len(f.Nodes[0].MustStatus().ImagesWithoutSpace) == 1
 		})
 
-		testfarm.BlockImage(t, f, testfarm.WebStable)
+		testfarm.BlockImage(t, f, testfarm.WebStable+"@"+bad.Digest.String())
 		if got := f.Nodes[0].MustStatus().ImagesWithoutSpace; len(got) > 0 {
 			t.Errorf("ImagesWithoutSpace after blocking the image = %v; want none", got)
 		}

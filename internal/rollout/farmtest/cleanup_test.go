@@ -219,7 +219,7 @@ func TestRestoreRefetchesLayerOfBlockedImport(t *testing.T) {
 		testfarm.ImportInto(t, old, testfarm.LayoutOf(t, imported, testfarm.Web+":1").Tar(t), imageapi.Import{})
 		pinned := testfarm.PutImage(t, old, 13580, testfarm.Web, "stable", 2048, 4096)
 		pinAt(t, old, testfarm.WebStable, pinned.Digest)
-		testfarm.BlockImage(t, old, testfarm.Web+":1")
+		testfarm.BlockImage(t, old, testfarm.Web+":1@"+imported.Digest.String())
 
 		var backup bytes.Buffer
 		_, err := old.Nodes[0].Admin().BackUpCatalog(t.Context(), &backup)

@@ -90,7 +90,7 @@ func TestDeployerLimitedToAllowedRepositories(t *testing.T) {
 			wantAdminStatus(t, string(c), err, http.StatusNotFound)
 		}
 
-		testfarm.RunImageCommand(t, f, imageapi.SetBlock, other, imageapi.Request{Reason: "malware"})
+		testfarm.BlockImage(t, f, other+"@"+want.Digest.String())
 		byDigest := imageapi.Request{Images: []string{testfarm.Web + "@" + want.Digest.String()}}
 		blocked, err := ci.RunImageCommand(t.Context(), imageapi.Inspect, byDigest)
 		if raw, _ := json.Marshal(blocked); len(blocked.Blocks) != 1 || strings.Contains(string(raw), "rival") {

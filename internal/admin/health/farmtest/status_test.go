@@ -115,7 +115,7 @@ func TestStatusReportsBlockedImageStillInUse(t *testing.T) {
 		tagged := testfarm.AttachP2pengine(t, f, f.Nodes[1])
 		bad := testfarm.WebImageRef(testfarm.PutImage(t, f, 4903, testfarm.Web, "stable", 2048))
 		tag := oci.Image{Repository: bad.Repository, Tag: "stable"}
-		testfarm.BlockImage(t, f, testfarm.WebStable)
+		testfarm.BlockImage(t, f, tag.At(bad.Digest).String())
 
 		running.Change(func(r *p2pengineapi.Report) {
 			r.Running[bad] = 1
