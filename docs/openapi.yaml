@@ -382,6 +382,10 @@ components:
           items:
             $ref: '#/components/schemas/imageapi.Replacement'
           type: array
+        rolled_back:
+          items:
+            type: string
+          type: array
         runs_on:
           items:
             type: string
@@ -1637,6 +1641,10 @@ components:
           items:
             $ref: '#/components/schemas/imageapi.Replacement'
           type: array
+        rolled_back:
+          items:
+            type: string
+          type: array
         runs_on:
           items:
             type: string
@@ -2461,6 +2469,10 @@ paths:
                     type: string
                   type: array
                 images:
+                  items:
+                    type: string
+                  type: array
+                rolled_back:
                   items:
                     type: string
                   type: array

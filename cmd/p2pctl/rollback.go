@@ -21,7 +21,8 @@ func newRollback(a *app) *cobra.Command {
 p2pctl warm --pin, it preloads the image and then pins the tag to that image's digest. A
 second rollback undoes the first. If the last deployment used --engine, the rollback also
 updates the container engines on the same hosts. Running containers are not affected, so you
-must redeploy them.
+must redeploy them. While the tag stays pinned, p2pctl warm --pin returns to the version that
+you left only if you specify its digest.
 
 The exit codes are the same as for p2pctl warm.`,
 		Example: "  p2pctl rollback team/web:stable\n  p2pctl rollback team/web:stable --to 4f2a9c",
@@ -62,6 +63,7 @@ func (a *app) rollBack(ctx context.Context, image string, o warmOptions, isSet f
 	}
 
 	o.timeout = time.Until(deadline)
+	o.rolledBack = r.RolledBack
 	current := slices.IndexFunc(r.History, func(p imageapi.Push) bool { return p.Current })
 	if current >= 0 && r.History[current].EngineHosts != "" && !isSet("engine") {
 		o.engine = true

@@ -17,6 +17,7 @@ import (
 
 	"github.com/pullonce/pullonce/internal/admin/adminapi"
 	"github.com/pullonce/pullonce/internal/imageapi"
+	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/internal/support/kube"
 	"github.com/pullonce/pullonce/internal/support/sleep"
 )
@@ -33,6 +34,7 @@ type warmOptions struct {
 	platforms             []string
 	pin, engine, keep     bool
 	ttl, timeout          time.Duration
+	rolledBack            []oci.Image // the versions that a rollback leaves
 }
 
 // addFlags adds the flags that warm and rollback share.
@@ -66,7 +68,8 @@ farm later also download the images.
 With --pin, the tag keeps its old digest until enough hosts have the new image (see --wait). All
 hosts then switch at the same time. With --engine, the tags in their engines are also updated.
 A failure, a timeout or Ctrl-C leaves the pins unchanged. If p2pctl is killed, the pins return
-to their previous state after a minute.
+to their previous state after a minute. To pin a version that a rollback has left, you must
+specify its digest.
 
 With --keep, the images stay warm on current and future hosts until you run
 p2pctl unkeep IMAGE.
@@ -74,8 +77,9 @@ For a pinned tag, hosts keep the pinned image. For other tags, they follow chang
 upstream. p2pctl image ls lists the images that are kept warm.
 
 The exit code is 0 if enough hosts have the images, and 1 if too few do. It is 3 if enough hosts
-have the images but the pin is not in effect on all hosts. Hosts in the "gone" state do not count
-towards --wait unless you list them in --hosts.`,
+have the images, but the pin is not in effect on all hosts, or if you use --engine and a host's
+p2pengine is not connected. Hosts in the "gone" state do not count towards --wait unless you list
+them in --hosts.`,
 		Example: "  p2pctl warm team/web:stable --engine --pin\n" +
 			"  p2pctl warm farm.internal/team/api:v2 --hosts zone=a --wait 100%",
 		Args: cobra.MinimumNArgs(1),
@@ -120,7 +124,8 @@ func (o warmOptions) request(images []string) (imageapi.Request, error) {
 }
 
 // warm preloads images on the selected hosts and prints the result. With --pin, it also pins the tags once enough hosts
-// are ready. It fails if too few hosts become ready, and returns errDegraded if a pin has not reached all members.
+// are ready. It fails if too few hosts become ready, and returns errDegraded if a pin has not reached all members
+// or a selected host lacks p2pengine.
 func (a *app) warm(ctx context.Context, images []string, o warmOptions) error {
 	q, err := o.request(images)
 	if err != nil {
@@ -168,9 +173,10 @@ func (a *app) warm(ctx context.Context, images []string, o warmOptions) error {
 	}
 
 	text := a.hostWarnings(slices.Concat(r.Hosts, r.Failed, engineWarnings(r.Result)))
-	var exitErr error
+	exitErr := degradedIf(o.engine && len(hostsWithoutP2pengine(r.Hosts, r.Engines)) > 0)
 	if o.pin {
 		q.TTLSeconds = o.ttl.Seconds()
+		q.RolledBack = o.rolledBack
 		if text, err = a.switchTags(ctx, q, &r); err != nil {
 			a.release(ctx, q, started.Pins)
 			return err
@@ -179,7 +185,7 @@ func (a *app) warm(ctx context.Context, images []string, o warmOptions) error {
 	}
 
 	if o.keep && !o.pin {
-		exitErr = a.keep(waiting, images, q, &r)
+		exitErr = cmp.Or(a.keep(waiting, images, q, &r), exitErr)
 	}
 	if o.keep && o.pin {
 		if err := a.keep(ctx, images, q, &r); err != nil {
@@ -235,15 +241,21 @@ func (a *app) release(ctx context.Context, q imageapi.Request, pins []imageapi.P
 
 // switchTags pins the tags in q to their new digests and updates r with the result. It returns the warnings to print.
 func (a *app) switchTags(ctx context.Context, q imageapi.Request, r *adminapi.ImageResult) (string, error) {
-	pin := imageapi.Request{Images: q.Images, TTLSeconds: q.TTLSeconds, IfPinned: q.IfPinned}
+	pin := imageapi.Request{Images: q.Images, TTLSeconds: q.TTLSeconds, IfPinned: q.IfPinned, RolledBack: q.RolledBack}
 	pinned, err := a.imageCommand(ctx, imageapi.SetPin, pin)
 	if err != nil {
 		return "", err
 	}
 
-	late := slices.DeleteFunc(slices.Concat(r.Hosts, r.Failed), func(h imageapi.Host) bool {
+	hasFailed := func(h imageapi.Host) bool {
 		return slices.ContainsFunc(pinned.Failed, func(failed imageapi.Host) bool { return failed.ID == h.ID })
-	})
+	}
+	if q.Engine { // without p2pengine, a host stores the pin, but its engine keeps the old tag
+		stale := slices.DeleteFunc(hostsWithoutP2pengine(r.Hosts, pinned.Engines), hasFailed)
+		pinned.Failed = append(pinned.Failed, stale...)
+	}
+
+	late := slices.DeleteFunc(slices.Concat(r.Hosts, r.Failed), hasFailed)
 	r.Pins = pinned.Pins
 	r.Failed = pinned.Failed
 	r.Engines = pinned.Engines
@@ -253,6 +265,21 @@ func (a *app) switchTags(ctx context.Context, q imageapi.Request, r *adminapi.Im
 		warnings = a.privateWarnings(pinned.Result) + warnings
 	}
 	return missedPinLine(r.Result) + warnings, nil
+}
+
+// hostsWithoutP2pengine returns the hosts for which engines has no report from p2pengine, each with an error.
+func hostsWithoutP2pengine(hosts []imageapi.Host, engines []imageapi.Engine) (missing []imageapi.Host) {
+	isConnected := map[string]bool{}
+	for _, e := range engines {
+		isConnected[e.ID] = e.Name != ""
+	}
+
+	for _, h := range hosts {
+		if !isConnected[h.ID] {
+			missing = append(missing, imageapi.Host{ID: h.ID, Error: cmp.Or(h.Error, "p2pengine is not connected")})
+		}
+	}
+	return missing
 }
 
 // switchExitError returns errDegraded if a pin is not in effect on every host. If inEngines is set, it also returns

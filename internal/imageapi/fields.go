@@ -21,7 +21,7 @@ func (c Command) Fields() []string {
 	case SetKeep:
 		return []string{"images", "hosts", "platforms", "engine", "parallel"}
 	case SetPin:
-		return []string{"images", "ttl_seconds", "if_pinned"}
+		return []string{"images", "ttl_seconds", "if_pinned", "rolled_back"}
 	case SetBlock:
 		return []string{"images", "reason", "keep_pins"}
 	case List:

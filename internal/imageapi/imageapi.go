@@ -79,6 +79,9 @@ type Request struct {
 	// IfPinned makes SetPin fail if any of the listed pins has changed. Progress and SetPin also renew any of these
 	// pins that are about to expire.
 	IfPinned []oci.Image `json:"if_pinned,omitempty"`
+	// RolledBack tells SetPin that it performs a rollback from the listed versions, as returned by Previous. Warm with
+	// Hold then rejects a tag without a digest if it resolves to one of them, for as long as the tag stays pinned.
+	RolledBack []oci.Image `json:"rolled_back,omitempty"`
 	// Kind filters a listing to Hosted or Cached images. If it is empty, both kinds are listed.
 	Kind string `json:"kind,omitempty"`
 	// KeepPins makes SetBlock do nothing if blocking the image would remove a pin.
@@ -103,6 +106,8 @@ type Result struct {
 	KeepRules []Keep `json:"keep_rules,omitempty"`
 	// Unpinned lists the pins that a block removed.
 	Unpinned []oci.Image `json:"unpinned,omitempty"`
+	// RolledBack lists the version that a rollback to the result of Previous would leave; see Request.RolledBack.
+	RolledBack []oci.Image `json:"rolled_back,omitempty"`
 	// RunsOn lists the IDs of nodes where p2pengine reports a container running the inspected image, under any name.
 	RunsOn []string `json:"runs_on,omitempty"`
 	// Replaced lists the tags that an import moved to a different digest.

@@ -175,9 +175,9 @@ func mergeHistories(pins, pushes []imageapi.Push) (all []imageapi.Push) {
 	return slices.Concat(all, pins, pushes)
 }
 
-// Previous returns the rollback target and history for the first tag in q.Images. It changes nothing. If the name
-// includes a digest, that digest is the target. Otherwise, the target is the newest digest in the history that is not
-// current, removed or blocked.
+// Previous returns the rollback target, the version that a rollback would leave, and the history for the first tag in
+// q.Images. It changes nothing. If the name includes a digest, that digest is the target. Otherwise, the target is the
+// newest digest in the history that is not current, removed or blocked.
 func (o *Operator) Previous(ctx context.Context, q imageapi.Request) (out imageapi.Result, err error) {
 	images, p, err := o.begin(ctx, q, true)
 	if err != nil {
@@ -200,6 +200,9 @@ func (o *Operator) Previous(ctx context.Context, q imageapi.Request) (out imagea
 
 	out = o.describe(imageapi.Image{Name: image})
 	out.History = history
+	if current, err := o.served(ctx, p, image.ByTag(), true); err == nil && current != image {
+		out.RolledBack = []oci.Image{current}
+	}
 	return out, nil
 }
 

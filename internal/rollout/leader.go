@@ -17,22 +17,23 @@ import (
 // A change is an operation on images that only the catalog leader applies. It is a parsed ChangeRequest; see
 // rollout.proto for the fields that each kind uses.
 type change struct {
-	Kind      rolloutpb.ChangeRequest_Kind
-	Images    []oci.Image
-	Node      string // ID of the node that received the command
-	User      string
-	Duration  time.Duration // 0 means no expiry
-	IfPinned  []oci.Image
-	Hosts     selector
-	Platforms []string
-	Engine    bool
-	Parallel  int
-	Extend    bool
-	Automatic bool
-	Replace   bool
-	Block     imageapi.Block
-	Ended     []oci.Image
-	Public    []oci.Image
+	Kind       rolloutpb.ChangeRequest_Kind
+	Images     []oci.Image
+	Node       string // ID of the node that received the command
+	User       string
+	Duration   time.Duration // 0 means no expiry
+	IfPinned   []oci.Image
+	Hosts      selector
+	Platforms  []string
+	Engine     bool
+	Parallel   int
+	Extend     bool
+	Automatic  bool
+	Replace    bool
+	Block      imageapi.Block
+	Ended      []oci.Image
+	Public     []oci.Image
+	RolledBack []oci.Image
 }
 
 const (

@@ -302,12 +302,13 @@ func (o *Operator) Pin(ctx context.Context, q imageapi.Request) (imageapi.Result
 	}
 
 	return o.publish(ctx, change{
-		Kind:     changePin,
-		Images:   images,
-		Duration: seconds(q.TTLSeconds),
-		IfPinned: q.IfPinned,
-		User:     q.User,
-		Public:   o.publicImages(ctx, images),
+		Kind:       changePin,
+		Images:     images,
+		Duration:   seconds(q.TTLSeconds),
+		IfPinned:   q.IfPinned,
+		User:       q.User,
+		Public:     o.publicImages(ctx, images),
+		RolledBack: q.RolledBack,
 	})
 }
 

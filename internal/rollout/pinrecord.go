@@ -3,11 +3,13 @@ package rollout
 import (
 	"context"
 	"encoding/json"
+	"fmt"
 	"slices"
 	"strings"
 
 	"github.com/pullonce/pullonce/internal/catalog"
 	"github.com/pullonce/pullonce/internal/catalog/state"
+	"github.com/pullonce/pullonce/internal/imageapi"
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
@@ -17,6 +19,8 @@ type pinRecord struct {
 	// Public lists the digests that the upstream supplied without credentials when the tag was pinned to them, newest
 	// first. Earlier digests remain listed, because a rollback may return to one that the upstream has deleted.
 	Public []oci.Digest `json:"public,omitempty"`
+	// RolledBack lists the digests that rollbacks have left and that the tag has not been pinned to since, newest first.
+	RolledBack []oci.Digest `json:"rolled_back,omitempty"`
 }
 
 func pinRecordKey(tag oci.Image) string { return state.PinRecordKeys + tag.ByTag().String() }
@@ -43,8 +47,33 @@ func updatePinRecord(v catalog.View, image oci.Image, q change) catalog.Action {
 		record.Public = withNewest(record.Public, image.Digest)
 	}
 
+	if old, isHeld := heldPin(v, image); old.Digest.IsZero() || isHeld { // the record belongs to a pin that has ended
+		record.RolledBack = nil
+	}
+	for _, left := range q.RolledBack {
+		if left.ByTag() == image.ByTag() && !left.Digest.IsZero() {
+			record.RolledBack = withNewest(record.RolledBack, left.Digest)
+		}
+	}
+	record.RolledBack = without(record.RolledBack, image.Digest)
+
 	raw, _ := json.Marshal(record) //nolint:errchkjson // it has only digests
 	return catalog.SetSetting{Key: pinRecordKey(image), Value: raw}
+}
+
+// checkNotRolledBack returns imageapi.ErrRefused if image's tag is pinned, and a rollback has left image.Digest. The
+// registry's tag still points to that digest, so a retried deployment would otherwise pin the faulty version again.
+func (o *Operator) checkNotRolledBack(ctx context.Context, p *imagePlan, image oci.Image) error {
+	if pin, isPinned := p.Pins[image.ByTag()]; !isPinned || pin.Held || pin.Name == image {
+		return nil
+	}
+
+	record, err := readPinRecord(ctx, o.deps.Catalog, image)
+	if err == nil && slices.Contains(record.RolledBack, image.Digest) {
+		return fmt.Errorf("%w: the registry's tag still points to a version that was rolled back: "+
+			"publish a new version, or deploy this one again as %s", imageapi.ErrRefused, image)
+	}
+	return err
 }
 
 // withNewest puts d at the front of digests, and keeps at most maxPinHistory of them.

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"slices"
 
+	"github.com/pullonce/pullonce/internal/farm/member"
 	"github.com/pullonce/pullonce/internal/imageapi"
 	"github.com/pullonce/pullonce/internal/oci"
 	rolloutpb "github.com/pullonce/pullonce/proto/rollout"
@@ -43,6 +44,11 @@ func (o *Operator) warm(ctx context.Context, q imageapi.Request, automatic bool)
 		}
 		if images[i], err = o.current(ctx, requested[i]); err != nil {
 			return out, err
+		}
+		if q.Hold && requested[i].Digest.IsZero() {
+			if err := o.checkNotRolledBack(ctx, p, images[i]); err != nil {
+				return out, err
+			}
 		}
 	}
 
@@ -147,9 +153,9 @@ func (o *Operator) Progress(ctx context.Context, q imageapi.Request) (out imagea
 
 // invokeHosts sends Check or Progress to the selected hosts and returns their replies in Result.Hosts.
 //
-// Offline members are listed in Result.Failed instead, so that they do not delay a deployment. If engine is set, servers
-// that have no container engine are left out, unless no other host remains. However, a host that was selected by name
-// or ID always appears in Result.Hosts.
+// Offline members are listed in Result.Failed instead, so that they do not delay a deployment. If engine is set,
+// servers that have no container engine and drained hosts without p2pengine are left out, unless no other host remains.
+// However, a host that was selected by name or ID always appears in Result.Hosts.
 func (o *Operator) invokeHosts(
 	ctx context.Context, hosts selector, c call[*rolloutpb.HostRequest, *rolloutpb.HostReply],
 	images []oci.Image, platforms []string, engine bool,
@@ -162,8 +168,10 @@ func (o *Operator) invokeHosts(
 	var skipped []imageapi.Host
 	for _, r := range outcomes {
 		h := decodeHost(r)
-		lacksEngine := engine && r.member.Server && r.reply.GetNoEngine()
+		isSkipped := false
 		if engine && r.err == nil && r.reply.GetEngine().GetName() == "" {
+			lacksEngine := r.member.Server && r.reply.GetNoEngine()
+			isSkipped = lacksEngine || r.member.State == member.Draining
 			h.Ready = false
 			h.ErrorPermanent = false
 			h.Error = "p2pengine is not connected; run `sudo systemctl enable --now p2pengine` on that host, " +
@@ -176,7 +184,7 @@ func (o *Operator) invokeHosts(
 		switch {
 		case hosts.selectsByName(r.member):
 			out.Hosts = append(out.Hosts, h)
-		case lacksEngine:
+		case isSkipped:
 			skipped = append(skipped, h)
 		case errors.Is(r.err, errGone):
 			out.Failed = append(out.Failed, h)

@@ -63,6 +63,7 @@ func (c change) encode() *rolloutpb.ChangeRequest {
 		Replace:    c.Replace,
 		Ended:      oci.Strings(c.Ended),
 		Public:     oci.Strings(c.Public),
+		RolledBack: oci.Strings(c.RolledBack),
 	}
 
 	if b := c.Block; !b.Digest.IsZero() {
@@ -86,26 +87,28 @@ func decodeChange(q *rolloutpb.ChangeRequest) (change, error) {
 	ifPinned, pinsErr := parseAll(q.GetIfPinned(), oci.ParseImage)
 	ended, endedErr := parseAll(q.GetEnded(), oci.ParseImage)
 	public, publicErr := parseAll(q.GetPublic(), oci.ParseImage)
+	rolledBack, rolledBackErr := parseAll(q.GetRolledBack(), oci.ParseImage)
 	block, blockErr := decodeBlock(q.GetBlock())
 
 	return change{
-		Kind:      q.GetKind(),
-		Images:    images,
-		Node:      q.GetNode(),
-		User:      q.GetUser(),
-		Duration:  time.Duration(q.GetDurationNs()),
-		IfPinned:  ifPinned,
-		Hosts:     selector{Text: q.GetHosts().GetText(), MaxHash: q.GetHosts().GetMaxHash()},
-		Platforms: q.GetPlatforms(),
-		Engine:    q.GetEngine(),
-		Parallel:  int(q.GetParallel()),
-		Extend:    q.GetExtend(),
-		Automatic: q.GetAutomatic(),
-		Replace:   q.GetReplace(),
-		Block:     block,
-		Ended:     ended,
-		Public:    public,
-	}, errors.Join(imagesErr, pinsErr, endedErr, publicErr, blockErr)
+		Kind:       q.GetKind(),
+		Images:     images,
+		Node:       q.GetNode(),
+		User:       q.GetUser(),
+		Duration:   time.Duration(q.GetDurationNs()),
+		IfPinned:   ifPinned,
+		Hosts:      selector{Text: q.GetHosts().GetText(), MaxHash: q.GetHosts().GetMaxHash()},
+		Platforms:  q.GetPlatforms(),
+		Engine:     q.GetEngine(),
+		Parallel:   int(q.GetParallel()),
+		Extend:     q.GetExtend(),
+		Automatic:  q.GetAutomatic(),
+		Replace:    q.GetReplace(),
+		Block:      block,
+		Ended:      ended,
+		Public:     public,
+		RolledBack: rolledBack,
+	}, errors.Join(imagesErr, pinsErr, endedErr, publicErr, rolledBackErr, blockErr)
 }
 
 func decodeBlock(b *rolloutpb.Block) (imageapi.Block, error) {

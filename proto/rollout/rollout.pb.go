@@ -1366,6 +1366,7 @@ type ChangeRequest struct {
 	Block         *Block                 `protobuf:"bytes,14,opt,name=block,proto3" json:"block,omitempty"`                             // block, unblock
 	Ended         []string               `protobuf:"bytes,15,rep,name=ended,proto3" json:"ended,omitempty"`                             // block: images whose pins and warm-up jobs are removed
 	Public        []string               `protobuf:"bytes,16,rep,name=public,proto3" json:"public,omitempty"`                           // pin: the images that the upstream supplies without credentials
+	RolledBack    []string               `protobuf:"bytes,17,rep,name=rolled_back,json=rolledBack,proto3" json:"rolled_back,omitempty"` // pin: the versions that a rollback leaves
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1508,6 +1509,13 @@ func (x *ChangeRequest) GetEnded() []string {
 func (x *ChangeRequest) GetPublic() []string {
 	if x != nil {
 		return x.Public
+	}
+	return nil
+}
+
+func (x *ChangeRequest) GetRolledBack() []string {
+	if x != nil {
+		return x.RolledBack
 	}
 	return nil
 }
@@ -2174,7 +2182,7 @@ const file_proto_rollout_rollout_proto_rawDesc = "" +
 	"\x04name\x18\x04 \x01(\tR\x04name\x12\x16\n" +
 	"\x06reason\x18\x05 \x01(\tR\x06reason\x12\x19\n" +
 	"\bsince_ns\x18\x06 \x01(\x03R\asinceNs\x12\"\n" +
-	"\frepositories\x18\a \x03(\tR\frepositories\"\x80\x06\n" +
+	"\frepositories\x18\a \x03(\tR\frepositories\"\xa1\x06\n" +
 	"\rChangeRequest\x128\n" +
 	"\x04kind\x18\x01 \x01(\x0e2$.pullonce.rollout.ChangeRequest.KindR\x04kind\x12\x16\n" +
 	"\x06images\x18\x02 \x03(\tR\x06images\x12\x12\n" +
@@ -2193,7 +2201,9 @@ const file_proto_rollout_rollout_proto_rawDesc = "" +
 	"\areplace\x18\r \x01(\bR\areplace\x12-\n" +
 	"\x05block\x18\x0e \x01(\v2\x17.pullonce.rollout.BlockR\x05block\x12\x14\n" +
 	"\x05ended\x18\x0f \x03(\tR\x05ended\x12\x16\n" +
-	"\x06public\x18\x10 \x03(\tR\x06public\"\x88\x02\n" +
+	"\x06public\x18\x10 \x03(\tR\x06public\x12\x1f\n" +
+	"\vrolled_back\x18\x11 \x03(\tR\n" +
+	"rolledBack\"\x88\x02\n" +
 	"\x04Kind\x12\x14\n" +
 	"\x10KIND_UNSPECIFIED\x10\x00\x12\f\n" +
 	"\bKIND_PIN\x10\x01\x12\x0e\n" +

@@ -249,6 +249,16 @@ func (c *ciHost) deploy() {
 	runJob(pipeline.Deploy, first)
 	runJob(pipeline.Deploy, version(3))
 	runJob(pipeline.RollBack, first)
+
+	// After exit code 3, a job restarts the containers and then reports that code.
+	runner.program("ansible-playbook", "echo restarted")
+	for _, j := range []job{pipeline.Deploy, pipeline.RollBack} {
+		runner.write("job.sh", strings.Join(j.Script, "\n"))
+		for code, want := range map[int]string{1: `\Acode 1$`, 3: `\Arestarted\ncode 3$`} {
+			runner.program("p2pctl", fmt.Sprint("exit ", code))
+			runner.run("sh -e job.sh || echo code $?", want)
+		}
+	}
 }
 
 // buildTwice builds an image, prunes the builder's local cache, and rebuilds the image from the cache in the farm.
