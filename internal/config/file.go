@@ -75,7 +75,7 @@ func (l *loader) parseFile(name string, raw []byte) {
 		}
 	}
 	if err != nil {
-		l.yamlError(at, err)
+		l.yamlError(at, err, raw)
 		return
 	}
 
@@ -86,14 +86,19 @@ func (l *loader) parseFile(name string, raw []byte) {
 	l.section(at, root, "")
 }
 
-// yamlError records a YAML parser error with its line number.
-func (l *loader) yamlError(at origin, err error) {
+// yamlError records a YAML parser error in the file raw, with its line number.
+func (l *loader) yamlError(at origin, err error, raw []byte) {
 	text := err.Error()
 	if bad, ok := errors.AsType[*yaml.LoadError](err); ok {
 		at.line = bad.Mark.Line
 		text = bad.Message
 	}
-	l.problems.add(at, "", "invalid YAML: "+strings.ReplaceAll(text, "\n", " ")+fileAdvice)
+
+	advice := fileAdvice
+	if bytes.ContainsAny(raw, "\t\u00a0") { // the parser's message does not mention these invisible characters
+		advice += ", and replace tabs and non-breaking spaces with ordinary spaces"
+	}
+	l.problems.add(at, "", "invalid YAML: "+strings.ReplaceAll(text, "\n", " ")+advice)
 }
 
 // section applies the keys in a YAML mapping. prefix is the section's path with a trailing dot, or "" at the top level.

@@ -82,6 +82,13 @@ func TestLoadRejectsRateInBits(t *testing.T) {
 	}
 }
 
+func TestLoadExplainsInvisibleSyntaxErrors(t *testing.T) {
+	wantRejected(t, map[string]string{
+		"limits:\n\tupstream: 1MB": "replace tabs and non-breaking spaces",
+		"name:\u00a0a\negress: no": "replace tabs and non-breaking spaces",
+	})
+}
+
 func TestLoadSplitsListsAtCommas(t *testing.T) {
 	for _, value := range []string{"a,b", "a, b", `["a,b"]`, "a,b,"} {
 		c := load(t, config.Sources{File: file(t, "join: "+value+"\nregistry.hosts: "+value)}).Node

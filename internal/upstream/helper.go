@@ -6,12 +6,16 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"io"
 	"os/exec"
 	"regexp"
 	"slices"
 	"strings"
 	"syscall"
 	"time"
+	"unicode"
+
+	"github.com/pullonce/pullonce/internal/support/textfile"
 )
 
 const (
@@ -86,6 +90,9 @@ func (p execSource) Credentials(ctx context.Context) (Credentials, error) {
 	}
 
 	out, err := runProgram(ctx, execTimeout, p.argv, "")
+	if err == nil { // the program may print a file unchanged
+		out, err = io.ReadAll(textfile.NewReader(bytes.NewReader(out)))
+	}
 	if err != nil {
 		return Credentials{}, fmt.Errorf("credential program %s: %w", p.argv[0], err)
 	}
@@ -135,8 +142,9 @@ func (p execSource) fromToken(token string) (Credentials, error) {
 	switch {
 	case token == "":
 		return Credentials{}, errors.New("the program's output contains neither a username nor a token")
-	case strings.ContainsAny(token, "\r\n"):
-		return Credentials{}, errors.New("the program printed more than one line: print only the token or password")
+	case strings.ContainsFunc(token, unicode.IsControl):
+		return Credentials{}, errors.New("the program's output contains a line break or another control character: " +
+			"print only the token or password")
 	case p.user != "":
 		return Credentials{Username: p.user, Password: Secret(token)}, nil
 	case !validToken(token) || strings.HasPrefix(token, "{"):

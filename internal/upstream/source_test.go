@@ -101,6 +101,7 @@ func TestCredentialSourcesReadSupportedFormats(t *testing.T) {
 			upstream.Exec("ann", "echo", "{Grüße aus Köln}"),
 			upstream.Credentials{Username: "ann", Password: "{Grüße aus Köln}"},
 		},
+		"program prints byte order mark": {upstream.Exec("ann", "echo", "\ufeff"+password), ann},
 		"password file with byte order mark": {
 			upstream.PasswordFile("ann", write(t, "p", "\ufeff"+password+"\r\n")), ann,
 		},
@@ -154,7 +155,8 @@ func TestCredentialSourceErrorsOmitSecrets(t *testing.T) {
 		"program prints nothing":       {upstream.Exec("", "true", password), "neither"},
 		"program prints invalid JSON":  {upstream.Exec("", "echo", `{"username":"`+password), "invalid JSON"},
 		"program prints several words": {upstream.Exec("", "echo", "it is "+password), "set username"},
-		"program prints several lines": {upstream.Exec("ann", "echo", "warning\n"+password), "more than one line"},
+		"program prints several lines": {upstream.Exec("ann", "echo", "warning\n"+password), "line break"},
+		"program prints colours":       {upstream.Exec("ann", "echo", "\x1b[32m"+password), "control character"},
 		"program prints other JSON":    {upstream.Exec("ann", "echo", `{"key":"`+password+`"}`), "JSON object"},
 	} {
 		got, err := row.source.Credentials(t.Context())
