@@ -208,7 +208,8 @@ func (g *graph) removedNames(repo oci.Repository, named []catalog.Tag) []oci.Ima
 // an index. Each repository's tags are sorted from oldest to newest, because retention depends on that order.
 //
 // Importing the result must not undo a deployment or a rollback. A pinned tag therefore has its pinned digest, and is
-// omitted if the repository lacks that manifest. The tag's own image is then listed without the tag.
+// omitted if the repository lacks that manifest. Unless they have another tag, the tag's own image and its
+// pinned image are also listed among the untagged manifests, whose order matters to retention too.
 func (r *Registry) Contents(v catalog.View) []oci.Image {
 	var names []oci.Image
 	for _, path := range v.Repositories("", math.MaxInt) {
@@ -218,13 +219,16 @@ func (r *Registry) Contents(v catalog.View) []oci.Image {
 
 		var tags []oci.Image
 		for _, t := range slices.Backward(g.tags) {
+			own := t.Digest
 			if d, pinned := g.pins[t.Name]; pinned {
 				t.Digest = d
 			}
 			if g.byDigest[t.Digest] == nil { // pinned to an image at the upstream
 				continue
 			}
-			reached[t.Digest] = true
+			if t.Digest == own {
+				reached[own] = true
+			}
 			tags = append(tags, oci.Image{Repository: repo, Tag: t.Name, Digest: t.Digest})
 		}
 

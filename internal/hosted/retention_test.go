@@ -176,7 +176,8 @@ func TestRetentionKeepsReferrersOfImagesElsewhere(t *testing.T) {
 			m := manifestOf(p.t, pushBlob(p.t, p.r, name))
 			if repo.Path != "" {
 				_, err := p.f.Apply(p.t.Context(), "", catalog.PutManifest{
-					Repository: repo.Path, Descriptor: oci.Descriptor{MediaType: m.MediaType, Digest: m.Digest, Size: 1},
+					Repository: repo.Path,
+					Descriptor: oci.Descriptor{MediaType: m.MediaType, Digest: m.Digest, Size: 1},
 				})
 				p.must(err)
 			}
@@ -483,6 +484,26 @@ func (p *repository) retainLater(want string) {
 
 func (p *repository) remove(name string) {
 	p.must(p.r.DeleteManifest(p.t.Context(), app, p.named[name].Digest))
+}
+
+// A restore adds the manifests in this order, so a pinned image must not become newer than other untagged images.
+func TestContentsKeepsOrderOfPinnedUntaggedImage(t *testing.T) {
+	withRetention(t, keepRule("*", 2, 2), func(p *repository) {
+		p.push("tagged", "latest")
+		p.push("pinned")
+		p.push("newest")
+		p.pin("latest", "pinned")
+		v, err := p.f.Latest(p.t.Context())
+		p.must(err)
+
+		image := func(tag, name string) oci.Image {
+			return oci.Image{Repository: app, Tag: tag, Digest: p.named[name].Digest}
+		}
+		want := []oci.Image{image("", "tagged"), image("", "pinned"), image("", "newest"), image("latest", "pinned")}
+		if got := p.r.Contents(v); !slices.Equal(got, want) {
+			p.t.Errorf("Contents() = %v; want %v", got, want)
+		}
+	})
 }
 
 func TestDeletedTagKeepsVersionsUntilDisplaced(t *testing.T) {

@@ -16,8 +16,8 @@ import (
 const (
 	maxTagsPerRequest = 5000
 	// maxImportBytes limits the space that pins and imports may need in the plan. It exceeds the limit for adding pins
-	// (see checkPinSpace), because the last command that a farm accepts can overshoot that limit, and an empty farm must
-	// be able to import the resulting backup.
+	// (see checkPinSpace), because the last command that a farm accepts can overshoot that limit, and an empty farm
+	// must be able to import the resulting backup.
 	maxImportBytes = 2 * maxPlanBytes
 )
 

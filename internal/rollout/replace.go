@@ -72,6 +72,6 @@ func checkReplacements(all []imageapi.Replacement) error {
 	if len(texts) > maxNamed {
 		texts = append(texts[:maxNamed], fmt.Sprintf("and %d more", len(texts)-maxNamed))
 	}
-	return fmt.Errorf("%w: use --replace to overwrite pinned or hosted tags, or --repair to restore only lost content; "+
-		"the archive would replace %s", imageapi.ErrRefused, strings.Join(texts, ", "))
+	return fmt.Errorf("%w: use --replace to overwrite pinned or hosted tags, or --repair to restore only lost "+
+		"content; the archive would replace %s", imageapi.ErrRefused, strings.Join(texts, ", "))
 }

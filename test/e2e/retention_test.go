@@ -46,7 +46,7 @@ func TestRetentionDuringUpgrade(t *testing.T) {
 	must(t, f.Settle(ctx))
 
 	for i := range uint64(3) {
-		image, err := images.Random(t.TempDir(), i, 1024)
+		image, err := images.Random(t.TempDir(), i, 4096)
 		must(t, err)
 		must(t, f.Await(ctx, func(ctx context.Context) error {
 			return images.Push(ctx, image, f.Nodes[0].Registry, "farm.internal/team/app", fmt.Sprint(i), images.Auth{})

@@ -46,5 +46,5 @@
 //	prune              wait for the retention periods to end, and run p2pctl image prune
 //	backup             export all hosted and imported images
 //	repair             p2pctl image import --repair, with the last exported archive
-//	restore            back up the farm, and restore the backup into a new farm; add "replace" or "repair" for the import
+//	restore            back up the farm, and restore it into a new farm; add "replace" or "repair" for the import
 package hostedmodel

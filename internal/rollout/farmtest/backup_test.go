@@ -37,8 +37,12 @@ func TestRepairChangesOnlyContent(t *testing.T) {
 
 		f := testfarm.Start(t, testfarm.Options{Servers: 3})
 		testfarm.RestoreCatalog(t, f, adminapi.Restore{Backup: &backup})
-		if r := testfarm.ImportInto(t, f, archive, imageapi.Import{Repair: true}); len(r.Images) != 3 {
-			t.Errorf("repaired %v; want three images", r.Images)
+		repaired := map[string]bool{}
+		for _, image := range testfarm.ImportInto(t, f, archive, imageapi.Import{Repair: true}).Images {
+			repaired[image.Name.Digest.String()] = true
+		}
+		if len(repaired) != 3 || repaired[leaked.Digest.String()] {
+			t.Errorf("repaired %v; want the three images that were not removed", repaired)
 		}
 
 		f.CutPower(f.Nodes[0]) // the import has already made copies
