@@ -1,7 +1,6 @@
 package mirror
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -102,7 +101,7 @@ func (n *resolver) lookUp(ctx context.Context, k cacheKey, r requestAuth) (entry
 	}
 
 	if e, ok := n.lastKnown(ctx, k, r); ok {
-		return n.markStale(k, e, errSlow), nil
+		return n.markStale(ctx, k, e, errSlow), nil
 	}
 	return await[entry](ctx, request)
 }
@@ -150,7 +149,7 @@ func (n *resolver) afterFailure(
 		if !ok {
 			return entry{}, err
 		}
-		return n.markStale(k, last, err), nil
+		return n.markStale(ctx, k, last, err), nil
 	// After a 412 or 451 for a manifest, older entries must not be served.
 	case isForbidden(k, err):
 	// After any other status, keep serving the manifest or blob if the farm still has it.
@@ -176,7 +175,7 @@ func (n *resolver) resolveDirectly(ctx context.Context, k cacheKey, r requestAut
 	for range maxDirectAttempts {
 		e, err := n.fetch(ctx, k, r)
 		if err == nil && n.permits(r, k.repo, e) {
-			n.cacheEntry(k, e)
+			n.cacheEntry(ctx, k, e)
 			return e, true
 		}
 		if !isBareLimit(err) {
@@ -282,7 +281,7 @@ func (n *resolver) queryOwner(
 	}
 
 	e := entryFromPeer(reply, time.Now())
-	n.cacheEntry(k, e)
+	n.cacheEntry(ctx, k, e)
 	if !n.permits(r, k.repo, e) { // the repository is shared on the server but not on this node
 		return entry{}, false, oci.ErrUnauthorized
 	}
@@ -291,16 +290,15 @@ func (n *resolver) queryOwner(
 
 // cacheEntry caches e and stores any manifest in e.Body. For a tag, it also caches the manifest's repository link.
 // It returns e with its stamp.
-func (n *resolver) cacheEntry(k cacheKey, e entry) entry {
+func (n *resolver) cacheEntry(ctx context.Context, k cacheKey, e entry) entry {
 	e = n.cache.set(k, e)
 	if k.isList() {
 		return e
 	}
 
 	if e.Body != nil {
-		// Detect the media type from the content instead of trusting the upstream. The manifest is stored only once, so
-		// a wrong type could affect hosted repositories that serve it too.
-		n.storeManifest(k.repo, e.Digest, cmp.Or(oci.DetectManifestType(e.Body), oci.MediaTypeOCIManifest), e.Body)
+		n.storeManifest(k.repo, e.Digest, manifestTypeOf(e.Body), e.Body)
+		n.storeEmbedded(ctx, k.repo, e)
 	}
 
 	if k.kind != tracker.ResolveTag || e.MediaType == "" {
@@ -355,11 +353,11 @@ func (n *resolver) keptAfter(ctx context.Context, k cacheKey, r requestAuth, t t
 }
 
 // markStale marks e as stale after a refresh has failed with cause. It caches and returns the updated entry.
-func (n *resolver) markStale(k cacheKey, e entry, cause error) entry {
+func (n *resolver) markStale(ctx context.Context, k cacheKey, e entry, cause error) entry {
 	e.Expired = true
 	e.retryAt = time.Now().Add(retryAfter)
 	e.staleCause = cause
-	n.cacheEntry(k, e)
+	n.cacheEntry(ctx, k, e)
 
 	n.failing.Add(k.repo.Upstream)
 	if !k.isRepoLink() {

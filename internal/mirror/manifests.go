@@ -116,6 +116,12 @@ func (n *resolver) withStoredBody(k cacheKey, e entry) (entry, bool) {
 	return e, err == nil
 }
 
+// manifestTypeOf returns the media type under which to store a manifest. It relies on the content instead of trusting
+// the upstream: the manifest is stored only once, so a wrong type could affect hosted repositories that serve it too.
+func manifestTypeOf(raw []byte) string {
+	return cmp.Or(oci.DetectManifestType(raw), oci.MediaTypeOCIManifest)
+}
+
 // storeManifest stores the manifest d of repo and announces it to the digest's owner. A manifest that is already stored
 // keeps its media type. Disk errors are only logged, because the manifest can still be served.
 func (n *resolver) storeManifest(repo oci.Repository, d oci.Digest, mediaType string, raw []byte) {

@@ -81,7 +81,7 @@ func (m *Mirror) Manifest(
 		return Manifest{}, blocked
 	}
 	if err == nil {
-		m.skipped.recordManifest(ctx, out.Digest)
+		m.skipped.recordManifest(ctx, src.repository(), out.Digest)
 	}
 	return out, err
 }

@@ -67,7 +67,7 @@ func (n *resolver) stillReadable(ctx context.Context, k cacheKey, r requestAuth)
 		e.Expired = false
 		e.retryAt = time.Time{}
 	}
-	n.cacheEntry(k, e)
+	n.cacheEntry(ctx, k, e)
 	return e, true
 }
 

@@ -91,7 +91,7 @@ func (n *resolver) resolve(ctx context.Context, k cacheKey, r requestAuth) (entr
 		if err != nil {
 			return entry{}, n.recordFailure(ctx, k, r, err)
 		}
-		return n.cacheEntry(k, e), nil
+		return n.cacheEntry(ctx, k, e), nil
 	})
 }
 

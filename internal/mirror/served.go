@@ -49,6 +49,8 @@ type recentManifest struct {
 	open    bool // public or shared
 	isIndex bool
 	config  oci.Digest
+	// embedsConfig is true if the manifest contains its config, which an engine then need not request.
+	embedsConfig bool
 }
 
 // A listedBlob holds a descriptor's fixed-size fields. The others are omitted because they can be arbitrarily large.
@@ -92,6 +94,9 @@ func (s *servedManifests) record(repo oci.Repository, served Manifest, open bool
 	}
 	if m.Config != nil {
 		one.config = m.Config.Digest
+		one.embedsConfig = slices.ContainsFunc(oci.EmbeddedIn(served.Raw), func(e oci.Embedded) bool {
+			return e.Digest == one.config
+		})
 	}
 
 	kept = append(kept, one)

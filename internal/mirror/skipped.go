@@ -51,10 +51,18 @@ func newSkippedLayers(names *resolver) *skippedLayers {
 	}
 }
 
-// recordManifest marks an image's stored blobs as used when a client requests its manifest d.
-func (s *skippedLayers) recordManifest(ctx context.Context, d oci.Digest) {
+// recordManifest marks an image's stored blobs as used when a client requests its manifest d. If the manifest embeds
+// its config, this also counts as a request for the config, because an engine that has every layer sends no other.
+func (s *skippedLayers) recordManifest(ctx context.Context, repo oci.Repository, d oci.Digest) {
 	if s.needsTouch(d) {
 		s.work.start(ctx, "touch "+d.String(), func(ctx context.Context) { s.touchImage(ctx, d) })
+	}
+
+	images, _ := s.names.served.recent.Get(repo)
+	for _, image := range images {
+		if image.digest == d && image.embedsConfig {
+			s.recordBlob(ctx, repo, image.config)
+		}
 	}
 }
 
@@ -166,7 +174,7 @@ func (s *skippedLayers) queryOwner(ctx context.Context, k cacheKey) error {
 		})
 
 	if err == nil && reply.IsRemote && !reply.Digest.IsZero() {
-		s.names.cacheEntry(k, entryFromPeer(reply, time.Now()))
+		s.names.cacheEntry(ctx, k, entryFromPeer(reply, time.Now()))
 	}
 	return err
 }
@@ -191,7 +199,7 @@ func (s *skippedLayers) resolve(ctx context.Context, k cacheKey) (tracker.Respon
 			return tracker.Response{}, err
 		}
 
-		return s.names.cacheEntry(k, e).forPeer(), nil
+		return s.names.cacheEntry(ctx, k, e).forPeer(), nil
 	})
 }
 

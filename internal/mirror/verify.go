@@ -122,7 +122,7 @@ func (n *resolver) verify(ctx context.Context, k cacheKey, r requestAuth, e entr
 				return entry{Digest: e.Digest, Size: size}, err
 			})
 		if err == nil {
-			n.cacheEntry(repoLink, verified)
+			n.cacheEntry(ctx, repoLink, verified)
 		}
 		return verified, err
 	})
