@@ -37,6 +37,8 @@ type authorizer struct {
 	// its own failure, because its credentials may have been the cause.
 	failedChallenge atomic.Pointer[challenge]
 	loginDenial     atomic.Pointer[loginDenial] // set when the farm's credentials are rejected
+
+	quota atomic.Pointer[reportedQuota] // see Client.recordQuota
 }
 
 // newAuthorizer returns an anonymous authorizer that caches up to the given numbers of tokens and redirects.

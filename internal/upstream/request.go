@@ -306,7 +306,7 @@ func (c *Client) sendTo(ctx context.Context, r request, target *url.URL, authori
 
 	resp, err := r.authorizer.roundTrip(ctx, req)
 	if err == nil && sameOrigin(target, c.base) {
-		c.counters.setRateLimit(resp.Header)
+		c.recordQuota(r, resp)
 	}
 	return resp, err
 }

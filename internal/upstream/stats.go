@@ -1,15 +1,11 @@
 package upstream
 
 import (
-	"net/http"
 	"slices"
 	"sync/atomic"
 
 	"golang.org/x/time/rate"
 )
-
-// RateLimit is the pull quota most recently reported by the upstream. Values are in pulls, or -1 if unknown.
-type RateLimit struct{ Limit, Remaining int64 }
 
 // Stats contains the cumulative counters and current health of one upstream.
 type Stats struct {
@@ -43,8 +39,6 @@ const (
 type counters struct {
 	responses                                                      atomic.Int64
 	bytes, requests, failures, retries, discarded, tooManyRequests atomic.Int64
-
-	rateLimit atomic.Pointer[RateLimit]
 }
 
 // Stats returns the upstream's statistics, summed over all identities.
@@ -57,7 +51,7 @@ func (c *Client) Stats() Stats {
 		Retries:         n.retries.Load(),
 		Reread:          n.discarded.Load(),
 		TooManyRequests: n.tooManyRequests.Load(),
-		RateLimit:       RateLimit{-1, -1},
+		RateLimit:       c.lowestQuota(),
 		Responses:       n.responses.Load(),
 	}
 
@@ -65,10 +59,6 @@ func (c *Client) Stats() Stats {
 		s.LoginProblem = c.loginProblem()
 	}
 	c.health.describe(&s)
-	if limit := n.rateLimit.Load(); limit != nil {
-		s.RateLimit = *limit
-	}
-
 	return s
 }
 
@@ -77,11 +67,4 @@ func (c *Client) Stats() Stats {
 func (c *Client) Received() (bytes int64, limited bool) {
 	isSpent := func(l *rate.Limiter) bool { return l.Tokens() <= 0 }
 	return c.counters.bytes.Load(), c.LimitsDownloads() || slices.ContainsFunc(c.limits, isSpent)
-}
-
-func (n *counters) setRateLimit(h http.Header) {
-	limit, remaining := parseRateLimit(h.Get("Ratelimit-Limit")), parseRateLimit(h.Get("Ratelimit-Remaining"))
-	if limit >= 0 || remaining >= 0 {
-		n.rateLimit.Store(&RateLimit{limit, remaining})
-	}
 }

@@ -3,14 +3,18 @@ package farmtest
 import (
 	"context"
 	"net/http"
+	"strconv"
 	"testing"
 	"time"
 
 	"golang.org/x/sync/errgroup"
 
+	"github.com/pullonce/pullonce/internal/admin/adminapi"
 	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/test/hub"
 	"github.com/pullonce/pullonce/test/images"
 	"github.com/pullonce/pullonce/test/testfarm"
+	"github.com/pullonce/pullonce/test/testsize"
 )
 
 // Docker Hub's pull limit counts manifest downloads, but not HEAD requests. A farm downloads each manifest once,
@@ -110,4 +114,26 @@ func (d quotaDeployment) pull(ctx context.Context, client *pullState, image atte
 		}
 	}
 	return nil
+}
+
+// Tags are resolved anonymously, which must not hide the quota of the farm's account. The notice lasts as long as the
+// limit, even if no later response reports that account's quota.
+func TestQuotaNoticeFollowsFarmAccount(t *testing.T) {
+	testsize.Heavy(t)
+	testfarm.TestFor(t, 9*time.Hour, func(t *testing.T) {
+		o := testfarm.Options{Servers: 1, Hub: hub.Config{PullLimit: 11}}
+		m := startMirrorFarm(t, o, testfarm.MirrorCredentials)
+		for i := range 10 {
+			testfarm.PutImage(t, m.Farm, uint64(i+1), testfarm.AppRepo, strconv.Itoa(i), 4*kB)
+			testfarm.GetManifest(t, m.Server, testfarm.AppRepo+"/manifests/"+strconv.Itoa(i))
+		}
+
+		for _, wantNotice := range []bool{true, false} {
+			time.Sleep(4 * time.Hour)
+			testfarm.GetManifest(t, m.Server, testfarm.AppRepo+"/manifests/0") // cached, so it sends only HEAD
+			if got := testfarm.WarningsOf(t, m.Farm, adminapi.WarnQuota); (got != "[]") != wantNotice {
+				t.Errorf("quota notices = %s; want a notice: %t", got, wantNotice)
+			}
+		}
+	})
 }
