@@ -156,7 +156,6 @@ func (h *Handler) redirectToStorage(w *response, r *http.Request, q wire.Request
 	}
 
 	w.Header().Set("Location", location)
-	w.Header().Set("Cache-Control", "no-store")
 	w.WriteHeader(http.StatusTemporaryRedirect)
 	return true
 }

@@ -70,6 +70,7 @@ func New(cfg Config, registry Registry, log *slog.Logger, reg prometheus.Registe
 // connection if a blob response has already started. Do not register the Handler with an http.ServeMux, which rewrites
 // request paths.
 func (h *Handler) ServeHTTP(rw http.ResponseWriter, r *http.Request) {
+	rw.Header()["Cache-Control"] = noStore
 	if r.Method == http.MethodGet && r.URL.Path == livePath && r.ContentLength == 0 {
 		return
 	}
@@ -99,6 +100,10 @@ func (h *Handler) ServeHTTP(rw http.ResponseWriter, r *http.Request) {
 const livePath = "/livez"
 
 var apiVersion = []string{"registry/2.0"}
+
+// noStore is sent with every response. Otherwise, a caching proxy could serve the response to other clients, which
+// would bypass access checks and blocks.
+var noStore = []string{"no-store"}
 
 // serve validates and authorizes r, and then dispatches it to the handler for its endpoint. If serve returns an error,
 // nothing has been sent and the caller must write the error response.
@@ -269,16 +274,12 @@ func (h *Handler) finish(w *response, r *http.Request) {
 	}
 }
 
-// setDigestHeaders sets the headers for content addressed by digest, which can be cached indefinitely.
+// setDigestHeaders sets the headers for content addressed by digest.
 func setDigestHeaders(header http.Header, d oci.Digest, etag string) {
 	header.Set("Docker-Content-Digest", d.String())
 	header.Set("Etag", etag)
-	header["Cache-Control"] = cacheForever
 }
 
-var (
-	cacheForever = []string{"max-age=31536000, immutable"}
-	staleWarning = []string{`299 - "the upstream did not respond; this is its last cached response"`}
-)
+var staleWarning = []string{`299 - "the upstream did not respond; this is its last cached response"`}
 
 func etagOf(d oci.Digest) string { return `"` + d.String() + `"` }

@@ -7,7 +7,6 @@ import (
 	"strings"
 
 	"github.com/pullonce/pullonce/internal/auth"
-	"github.com/pullonce/pullonce/internal/mirror"
 	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/internal/pulls"
 	"github.com/pullonce/pullonce/internal/pulls/recorder"
@@ -40,7 +39,10 @@ func (h *Handler) manifest(w *response, r *http.Request, q wire.Request) error {
 	h.recordManifest(w, recorder.Response{Result: pulls.OK, Digest: m.Digest, Manifest: m.Raw})
 
 	etag := etagOf(m.Digest)
-	manifestHeader(w.Header(), m, etag, q.Ref.Tag != "")
+	setDigestHeaders(w.Header(), m.Digest, etag)
+	if m.Stale {
+		w.Header()["Warning"] = staleWarning
+	}
 	if len(r.Header["If-None-Match"]) > 0 && matchesETag(r.Header, etag) {
 		w.WriteHeader(http.StatusNotModified)
 		return nil
@@ -55,20 +57,6 @@ func (h *Handler) manifest(w *response, r *http.Request, q wire.Request) error {
 	}
 	return nil
 }
-
-// manifestHeader sets the digest and caching headers for a manifest. Responses to requests by tag are not cacheable,
-// because tags can change.
-func manifestHeader(header http.Header, m mirror.Manifest, etag string, byTag bool) {
-	setDigestHeaders(header, m.Digest, etag)
-	if byTag {
-		header["Cache-Control"] = cacheNever
-	}
-	if m.Stale {
-		header["Warning"] = staleWarning
-	}
-}
-
-var cacheNever = []string{"no-cache"}
 
 // acceptedTypes returns the media types in the Accept headers, in lower case and without parameters, or nil if there
 // are none. Types with q=0 are omitted, and other weights are ignored.

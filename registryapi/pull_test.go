@@ -62,20 +62,17 @@ func TestManifestIsServedUnchanged(t *testing.T) {
 	}
 }
 
-func TestCacheControlIsImmutableOnlyForDigests(t *testing.T) {
+func TestProxiesMayNotCacheResponses(t *testing.T) {
 	registry := registrytest.NewMemory()
 	img := registry.AddImage("docker.io", "library/app", "1")
 	server := serve(t, registrytest.Config(), registry)
 
-	for path, want := range map[string]string{
-		"/v2/library/app/manifests/1":                               "no-cache",
-		"/v2/library/app/manifests/" + img.Index.Digest.String():    "max-age=31536000, immutable",
-		"/v2/library/app/blobs/" + img.Layers[0].Digest.String():    "max-age=31536000, immutable",
-		"/v2/library/app/blobs/" + registrytest.UnknownDigest:       "no-store",
-		"/v2/library/app/manifests/" + strings.Repeat("missing", 3): "no-store",
+	for _, path := range []string{
+		"manifests/1", "manifests/missing", "manifests/" + img.Index.Digest.String(), "tags/list",
+		"blobs/" + img.Layers[0].Digest.String(), "blobs/" + registrytest.UnknownDigest,
 	} {
-		if got := send(t, server, "GET", path).Header.Get("Cache-Control"); got != want {
-			t.Errorf("GET %s: Cache-Control = %q; want %q", path, got, want)
+		if got := send(t, server, "GET", "/v2/library/app/"+path).Header.Get("Cache-Control"); got != "no-store" {
+			t.Errorf("GET %s: Cache-Control = %q; want no-store", path, got)
 		}
 	}
 }

@@ -16,11 +16,27 @@ import (
 	"github.com/pullonce/pullonce/internal/admin/adminapi"
 )
 
+// writeJSON writes v as indented JSON. Package json escapes only the control characters below the space, so writeJSON
+// escapes the others, to prevent terminal escape sequence injection.
 func writeJSON(w io.Writer, v any) error {
-	enc := json.NewEncoder(w)
+	var encoded, escaped strings.Builder
+	enc := json.NewEncoder(&encoded)
 	enc.SetEscapeHTML(false)
 	enc.SetIndent("", "  ")
-	return enc.Encode(v)
+	if err := enc.Encode(v); err != nil {
+		return err
+	}
+
+	for _, r := range encoded.String() {
+		if r > ' ' && unicode.In(r, unicode.Cc, unicode.Bidi_Control) {
+			fmt.Fprintf(&escaped, `\u%04x`, r)
+		} else {
+			escaped.WriteRune(r)
+		}
+	}
+
+	_, err := io.WriteString(w, escaped.String())
+	return err
 }
 
 // maxCell is the maximum length of a table cell, in characters. Cell text may come from other nodes, and a single long

@@ -442,6 +442,11 @@ func TestStreamValidatesRangeAndEncoding(t *testing.T) {
 	if _, err := fetch(t.Context(), c, digestOf(nil), 100, 10); !errors.Is(err, oci.ErrUnavailable) {
 		t.Errorf("download with a gzip-encoded response returned %v; want ErrUnavailable", err)
 	}
+
+	headers.Set("Content-Encoding", "aws-chunked")
+	if _, err := fetch(t.Context(), c, digestOf(nil), 100, 10); err != nil {
+		t.Errorf("download with the encoding aws-chunked returned %v; want nil", err)
+	}
 }
 
 func TestValidateReportsAllErrors(t *testing.T) {

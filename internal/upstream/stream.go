@@ -8,6 +8,7 @@ import (
 	"log/slog"
 	"math"
 	"net/http"
+	"slices"
 	"sync/atomic"
 	"syscall"
 
@@ -133,7 +134,8 @@ func (s *Stream) mayRejectRanges(err error) bool {
 
 // accept validates a response against the request and earlier responses, and updates the stream's bounds.
 func (s *Stream) accept(body *response) error {
-	if encoding := body.header.Get("Content-Encoding"); encoding != "" && encoding != "identity" {
+	// Some S3-compatible stores repeat the upload's "aws-chunked", although they send the plain bytes.
+	if !slices.Contains([]string{"", "identity", "aws-chunked"}, body.header.Get("Content-Encoding")) {
 		return fmt.Errorf("%w: response is compressed, although compression was not requested", oci.ErrUnavailable)
 	}
 	if body.isWebPage(s.request.blob) {

@@ -11,6 +11,7 @@ import (
 	"strconv"
 	"strings"
 	"time"
+	"unicode"
 
 	"github.com/pullonce/pullonce/internal/auth"
 	"github.com/pullonce/pullonce/internal/oci"
@@ -297,9 +298,9 @@ func (f *Error) ForClient(userAgent string) *Error {
 // Write sends f as an HTTP response with a JSON body, ignoring write errors. It must be called before anything else is
 // written to w.
 func (f *Error) Write(w http.ResponseWriter) {
-	entry := errorEntry{Code: f.Code, Message: f.Message}
+	entry := errorEntry{Code: f.Code, Message: escapeControls(f.Message)}
 	if f.Detail != "" {
-		entry.Detail = f.Detail
+		entry.Detail = escapeControls(f.Detail)
 	}
 	body, err := json.Marshal(errorBody{Errors: []errorEntry{entry}})
 	if err != nil {
@@ -309,7 +310,6 @@ func (f *Error) Write(w http.ResponseWriter) {
 	header := w.Header()
 	header.Set("Content-Type", "application/json; charset=utf-8")
 	header.Set("Content-Length", strconv.Itoa(len(body)))
-	header.Set("Cache-Control", "no-store")
 	if f.RetryAfter > 0 {
 		header.Set("Retry-After", strconv.Itoa(int(math.Ceil(f.RetryAfter.Seconds()))))
 	}
@@ -319,6 +319,20 @@ func (f *Error) Write(w http.ResponseWriter) {
 
 	w.WriteHeader(f.Status)
 	_, _ = w.Write(body)
+}
+
+// escapeControls replaces control and formatting characters with Go escape sequences. A message may come from an
+// upstream, and engines print it to a terminal after they have removed JSON's own escapes.
+func escapeControls(text string) string {
+	var out strings.Builder
+	for _, r := range text {
+		if unicode.IsGraphic(r) {
+			out.WriteRune(r)
+		} else {
+			out.WriteString(strings.Trim(strconv.QuoteRune(r), "'"))
+		}
+	}
+	return out.String()
 }
 
 // NoQuorumRetryAfter is the Retry-After delay when the catalog has no quorum. It is longer than a leader election.
