@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"context"
 	"encoding/json"
-	"errors"
 	"net/http"
 	"net/url"
 	"path/filepath"
@@ -142,7 +141,7 @@ func (d *docker) pull(ctx context.Context, s setup, wanted oci.Image, grant stri
 
 func (d *docker) findPulled(ctx context.Context, s setup, wanted oci.Image) (image, error) {
 	found, err := d.inspect(ctx, s.grantName(wanted))
-	if apiErr, ok := errors.AsType[*apiError](err); ok && apiErr.Status == http.StatusBadRequest {
+	if hasStatus(err, http.StatusBadRequest) {
 		return image{}, nil // Docker 20.10 rejects names with an IPv6 address
 	}
 	return found, err

@@ -10,13 +10,14 @@ import (
 	"net"
 	"net/http"
 	"net/url"
+	"sync/atomic"
 )
 
-// dockerAPI is a client for the Docker API, which Podman also implements. Requests are unversioned, because no single
-// API version works with all Docker releases.
+// dockerAPI is a client for the Docker API, which Podman also implements.
 type dockerAPI struct {
 	transport *http.Transport
-	known     map[string]container // containers already inspected, by ID; a container's image never changes
+	prefix    atomic.Pointer[string] // the negotiated version, such as "/v1.41"; nil for Podman
+	known     map[string]container   // containers already inspected, by ID; a container's image never changes
 }
 
 // connectDockerAPI returns the driver for Docker or Podman, whichever listens on socket.
@@ -25,14 +26,13 @@ func connectDockerAPI(ctx context.Context, socket string) (driver, error) {
 		return new(net.Dialer).DialContext(ctx, "unix", socket)
 	}}}
 
-	r, err := api.send(ctx, http.MethodGet, "/_ping", nil, nil)
+	isPodman, err := api.negotiate(ctx)
 	if err != nil {
 		api.transport.CloseIdleConnections()
 		return nil, err
 	}
-	_ = r.Body.Close()
 
-	if r.Header.Get("Libpod-Api-Version") != "" {
+	if isPodman {
 		return podman{api}, nil
 	}
 	return &docker{dockerAPI: api}, nil
@@ -46,14 +46,37 @@ type apiError struct {
 
 func (e *apiError) Error() string { return cmp.Or(e.Message, http.StatusText(e.Status)) }
 
-func isNotFound(err error) bool {
+func isNotFound(err error) bool { return hasStatus(err, http.StatusNotFound) }
+
+func hasStatus(err error, status int) bool {
 	apiErr, ok := errors.AsType[*apiError](err)
-	return ok && apiErr.Status == http.StatusNotFound
+	return ok && apiErr.Status == status
 }
 
 // send sends a request to the engine. The caller must close the response body. If the engine responds with an error
 // status, send returns an *apiError.
 func (a *dockerAPI) send(
+	ctx context.Context, method, path string, query url.Values, header http.Header,
+) (*http.Response, error) {
+	prefix := a.prefix.Load()
+	if prefix == nil {
+		return a.roundTrip(ctx, method, path, query, header)
+	}
+
+	r, err := a.roundTrip(ctx, method, *prefix+path, query, header)
+	if !hasStatus(err, http.StatusBadRequest) {
+		return r, err
+	}
+
+	// Docker may have been replaced by a release that does not support the negotiated version.
+	if _, pingErr := a.negotiate(ctx); pingErr != nil || *a.prefix.Load() == *prefix {
+		return nil, err
+	}
+	return a.roundTrip(ctx, method, *a.prefix.Load()+path, query, header)
+}
+
+// roundTrip is like send, but does not add the API version to path.
+func (a *dockerAPI) roundTrip(
 	ctx context.Context, method, path string, query url.Values, header http.Header,
 ) (*http.Response, error) {
 	u := url.URL{Scheme: "http", Host: "localhost", Path: path, RawQuery: query.Encode()}
@@ -99,12 +122,17 @@ func (a *dockerAPI) post(ctx context.Context, path string, query url.Values, hea
 
 	messages := json.NewDecoder(r.Body)
 	for {
-		var message struct{ Error string }
+		var message struct {
+			ErrorDetail struct{ Message string }
+			Error       string // deprecated by Docker, but Podman's own API has no other field
+		}
 		switch err := messages.Decode(&message); {
 		case err == io.EOF:
 			return nil
 		case err != nil:
 			return err
+		case message.ErrorDetail.Message != "":
+			return errors.New(message.ErrorDetail.Message)
 		case message.Error != "":
 			return errors.New(message.Error)
 		}
