@@ -7,6 +7,7 @@
 //	partials.go         the set of partial blobs
 //	partialreader.go    reading during a download
 //	verify.go, scrub.go integrity checks
+//	checksums.go        the check before each send
 //	records.go          key-value cache for other packages
 //	hardlinks.go        blobs mounted by p2pengine
 //	deleted.go          manually deleted files
@@ -17,8 +18,9 @@
 //
 // A partial blob is a sparse file plus a set of verified pieces. Committing it syncs and renames the file without
 // interrupting readers. The files are the source of truth, so a lost, stale or corrupt index can be rebuilt, and the
-// store can recover from a crash at any point. Data is verified on the first read after startup and once per scrub
-// interval. If a piece is corrupt, the blob becomes partial so that only that piece is fetched again.
+// store can recover from a crash at any point. Data is hashed on the first read after startup and once per scrub
+// interval, and a Reader compares a checksum before every send. If a piece is corrupt, the blob becomes partial so that
+// only that piece is fetched again.
 //
 // Blobs pushed to the farm are called hosted blobs and are never evicted. If the disk is full, faulty, read-only or
 // hung, the store rejects new blobs with ErrNotStored and Usage reports an alarm. Callers then stream blobs without

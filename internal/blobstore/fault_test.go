@@ -186,6 +186,26 @@ func TestPartialBlobReadableAfterFailedCommit(t *testing.T) {
 	}
 }
 
+// A single read error does not discard a verified blob, which may be the only copy.
+func TestVerifiedBlobSurvivesTransientReadError(t *testing.T) {
+	data := blobstoretest.Data(3, 3*blobstoretest.PieceSize)
+	d := blobstoretest.Digest(data)
+	bad := &fault{err: syscall.EIO, ops: "read"}
+	bad.disabled.Store(true)
+	s := openFaulty(t, bad, nil)
+	blobstoretest.Commit(t, s, data)
+
+	bad.disabled.Store(false)
+	if _, err := blobstoretest.Read(t, s, d); !errors.Is(err, syscall.EIO) {
+		t.Errorf("Read on a failing disk = %v; want EIO", err)
+	}
+
+	bad.disabled.Store(true)
+	if got, err := blobstoretest.Read(t, s, d); err != nil || blobstoretest.Digest(got) != d {
+		t.Errorf("Read after the disk has recovered = %d bytes, %v; want the blob", len(got), err)
+	}
+}
+
 func TestPartialBlobDiscardsUnreadablePiece(t *testing.T) {
 	data := blobstoretest.Data(3, 3*blobstoretest.PieceSize)
 	l := blobstoretest.List(t, data)

@@ -19,6 +19,7 @@ type Partial struct {
 	store *partials
 	list  *piece.List
 	file  *os.File
+	sums  pieceSums // passed on to the committed blob
 
 	// writing is the lock that keeps Commit, Fail and Drop from running while a piece is being written. Those methods
 	// hold it exclusively, and WritePiece holds it in shared mode. Reads do not take it, so they never wait for those
@@ -45,6 +46,7 @@ func newPartial(ps *partials, l *piece.List) *Partial {
 	return &Partial{
 		store:    ps,
 		list:     l,
+		sums:     make(pieceSums, l.Count()),
 		set:      newPieceSet(l),
 		writer:   make(chan struct{}, 1),
 		metadata: metadata{Size: l.Size()},
@@ -142,6 +144,7 @@ func (p *Partial) WritePiece(i int, parts ...[]byte) error {
 		return p.store.reject(err)
 	}
 
+	p.sums.record(i, parts...)
 	p.recordVerified(i)
 	return nil
 }

@@ -74,7 +74,7 @@ func (p *Partial) install(o Origin) error {
 		m = m.merged(old)
 	}
 
-	if err := ps.blobs.install(p.list, partialPath(d, dataSuffix), m); err != nil {
+	if err := ps.blobs.install(p.list, p.sums, partialPath(d, dataSuffix), m); err != nil {
 		ps.alarm.raise("cannot commit a blob", err)
 		return fmt.Errorf("%w: %w", ErrNotStored, err)
 	}

@@ -9,6 +9,7 @@ import (
 	"syscall"
 
 	"github.com/pullonce/pullonce/internal/blobstore/disk"
+	"github.com/pullonce/pullonce/internal/oci"
 )
 
 // copyStep is the maximum number of bytes copied between checks for cancellation.
@@ -44,8 +45,10 @@ func (r *Reader) verification() *verification {
 	return r.blob.blobs.checker.verificationOf(r.blob.entry)
 }
 
-// WriteRange writes n bytes starting at off to w, verifying them as necessary. If w implements io.ReaderFrom, the copy
-// can use sendfile. When off is 0, the last piece is withheld until all others are verified.
+// WriteRange writes n bytes starting at off to w. It checks each piece just before sending it, even if the blob is
+// verified: an engine that receives a damaged layer may fall back to the upstream and get a different version. If w
+// implements io.ReaderFrom, the copy can use sendfile. When off is 0, the last piece is withheld until all others are
+// verified.
 //
 // WriteRange stops before a corrupt piece and returns an *oci.MismatchError. The blob then becomes a partial blob
 // without that piece.
@@ -58,17 +61,12 @@ func (r *Reader) WriteRange(ctx context.Context, w io.Writer, off, n int64) erro
 			r.blob.Digest(), n, off, r.blob.size)
 	}
 
-	var err error
-	if r.blob.Checked() {
-		err = copyRange(ctx, w, r.file, off, n)
-	} else {
-		err = r.writeVerifying(ctx, w, off, n)
-	}
+	err := r.writeVerifying(ctx, w, off, n)
 	if err == nil {
 		return nil
 	}
 
-	if fileFailed(err) {
+	if _, corrupt := errors.AsType[*oci.MismatchError](err); corrupt || fileFailed(err) {
 		r.blob.blobs.checker.markUnverified(r.blob.entry)
 	}
 	return fmt.Errorf("read blob %s: %w", r.blob.Digest(), err)
@@ -91,7 +89,8 @@ func (r *Reader) writeVerifying(ctx context.Context, w io.Writer, off, n int64) 
 	check := func(first, last int) <-chan error {
 		done := make(chan error, 1)
 		go func() {
-			if err := v.checkRange(ctx, r.file, first, last); err != nil || !fromStart || last < v.list.Count()-1 {
+			err := v.checkRange(ctx, r.file, first, last, v.recheck)
+			if err != nil || !fromStart || last < v.list.Count()-1 {
 				done <- err
 				return
 			}

@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"runtime"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -97,7 +98,7 @@ func newStore(cfg Config, log *slog.Logger, dir *disk.Dir) *Store {
 		Wake:          s.wakeEviction,
 	}, log)
 
-	buffers := newPieceBuffers()
+	buffers := newPieceBuffers(min(maxChecks, runtime.GOMAXPROCS(0)))
 	s.blobs = &blobs{
 		cfg:   cfg,
 		dir:   dir,
@@ -112,6 +113,8 @@ func newStore(cfg Config, log *slog.Logger, dir *disk.Dir) *Store {
 			issuer:    cfg.Issuer,
 			interval:  cfg.ScrubInterval,
 			onCorrupt: s.handleCorruption,
+
+			checksumBuffers: newPieceBuffers(maxChecksumReads),
 		},
 		manifests:  newManifestCache(cfg.ManifestCache),
 		entries:    make(map[oci.Digest]*entry),
@@ -320,7 +323,7 @@ func (s *Store) commitFile(l *piece.List, file string, o Origin) error {
 	if old, ok := s.partials.metadata(d); ok {
 		m = m.merged(old)
 	}
-	if err := s.blobs.install(l, file, m.withOrigin(o)); err != nil {
+	if err := s.blobs.install(l, nil, file, m.withOrigin(o)); err != nil {
 		return err
 	}
 

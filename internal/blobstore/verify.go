@@ -3,6 +3,7 @@ package blobstore
 import (
 	"context"
 	"errors"
+	"io"
 	"os"
 	"runtime"
 	"sync"
@@ -28,8 +29,11 @@ type checker struct {
 	buffers  *pieceBuffers
 	issuer   string        // node ID recorded in recomputed piece lists
 	interval time.Duration // Config.ScrubInterval
-	// onCorrupt is called once for each corrupt piece. cause is the read error, or nil for a hash mismatch.
+	// onCorrupt is called by each reader of a corrupt piece. cause is the read error, or nil for a hash mismatch.
 	onCorrupt func(v *verification, i int, cause error)
+
+	// checksumBuffers is separate from buffers, so that reads of verified blobs never wait for hashing.
+	checksumBuffers *pieceBuffers
 }
 
 // A verification tracks one integrity check of a committed blob and is shared by all the blob's readers. Pieces can
@@ -42,6 +46,7 @@ type verification struct {
 	hashing chan struct{} // cancellable lock guarding hasher
 
 	doneAt atomic.Int64 // Unix nanoseconds; 0 until all pieces are verified
+	sums   pieceSums
 
 	mu   sync.Mutex
 	good *piece.Bitmap
@@ -68,6 +73,7 @@ func (c *checker) newVerification(e *entry, l *piece.List, size int64) *verifica
 		v.hashing = make(chan struct{}, 1)
 	}
 	v.good = piece.NewBitmap(v.list.Count())
+	v.sums = make(pieceSums, v.list.Count())
 	return v
 }
 
@@ -100,10 +106,13 @@ func (c *checker) saveList(l *piece.List) {
 	}
 }
 
-// setVerified marks a newly stored blob as verified and saves its complete piece list l. The caller must have checked
-// the data against l before writing it.
-func (c *checker) setVerified(e *entry, l *piece.List) {
+// setVerified marks a blob as verified and saves its complete piece list l. The caller must have checked the data
+// against l. If sums is nil, the first read of each piece hashes it again.
+func (c *checker) setVerified(e *entry, l *piece.List, sums pieceSums) {
 	v := c.newVerification(e, l, l.Size())
+	if sums != nil {
+		v.sums = sums
+	}
 	v.good = piece.FullBitmap(l.Count())
 	v.doneAt.Store(time.Now().UnixNano())
 	e.mu.Lock()
@@ -119,13 +128,6 @@ func (c *checker) verified(e *entry) bool {
 	v := e.verification
 	e.mu.Unlock()
 	return v != nil && v.doneAt.Load() != 0 && !v.expired()
-}
-
-// MarkUnverified makes the next reader verify blob d again. It does nothing if the blob is not stored.
-func (s *Store) MarkUnverified(d oci.Digest) {
-	if e, err := s.blobs.find(d); err == nil {
-		s.blobs.checker.markUnverified(e)
-	}
 }
 
 // markUnverified forces the next reader to reverify e. It is called after a read error, which may not identify the bad
@@ -179,10 +181,14 @@ func (v *verification) check(ctx context.Context, f *os.File, i int) error {
 	v.busy[i] = done
 	v.mu.Unlock()
 
-	err := v.read(f, i, func(data []byte) error { return v.list.Check(i, data) })
+	err := v.hashPiece(f, i)
 	v.finish(i, err == nil)
 	close(done)
 	return err
+}
+
+func (v *verification) hashPiece(f *os.File, i int) error {
+	return v.read(f, i, func(data []byte) error { return v.list.Check(i, data) })
 }
 
 // checkInOrder hashes all pieces up to and including i. It is used when the piece list was lost. Without the list, only
@@ -222,9 +228,11 @@ func (v *verification) hashNext(f *os.File) error {
 	return err
 }
 
-// read reads piece i from f and passes it to verify. If either step fails, read calls onCorrupt and returns an
-// *oci.MismatchError. The exception is os.ErrClosed, which is returned unchanged because it does not indicate
-// corruption.
+// read reads piece i from f, passes it to verify and records its checksum. If either step fails, read calls onCorrupt
+// and returns an *oci.MismatchError.
+//
+// Two errors are returned unchanged, because they need not indicate corruption: os.ErrClosed, and an I/O error for a
+// verified piece. The latter may be temporary, and this could be the only copy of a pushed blob.
 func (v *verification) read(f *os.File, i int, verify func([]byte) error) error {
 	off, n := v.list.Bounds(i)
 	data, release := v.checker.buffers.get(n)
@@ -233,8 +241,13 @@ func (v *verification) read(f *os.File, i int, verify func([]byte) error) error 
 	if err == nil {
 		err = verify(data)
 	}
+	if err == nil {
+		v.sums.record(i, data)
+	}
 	release() // free the buffer first, because onCorrupt may need one
-	if err == nil || errors.Is(err, os.ErrClosed) {
+
+	mayBeTemporary := cause != nil && !errors.Is(cause, io.EOF) && v.has(i)
+	if err == nil || errors.Is(err, os.ErrClosed) || mayBeTemporary {
 		return err
 	}
 
@@ -256,31 +269,28 @@ func (v *verification) finish(i int, good bool) {
 	full := v.good.Full()
 	v.mu.Unlock()
 
-	if !full || !v.doneAt.CompareAndSwap(0, time.Now().UnixNano()) || v.hasher == nil {
-		return
+	if full && v.doneAt.CompareAndSwap(0, time.Now().UnixNano()) && v.hasher != nil {
+		v.checker.setVerified(v.entry, v.list, v.sums)
 	}
-
-	v.checker.saveList(v.list)
-	v.entry.mu.Lock()
-	v.entry.list = v.list
-	v.entry.mu.Unlock()
 }
 
-// checkRange verifies pieces first through last, inclusive, using all cores.
-func (v *verification) checkRange(ctx context.Context, f *os.File, first, last int) error {
+// checkRange passes pieces first through last, inclusive, to check, which is v.check or v.recheck. It uses all cores.
+func (v *verification) checkRange(
+	ctx context.Context, f *os.File, first, last int, check func(context.Context, *os.File, int) error,
+) error {
 	if first == last || v.hasher != nil {
-		return v.check(ctx, f, last)
+		return check(ctx, f, last)
 	}
 	g, ctx := errgroup.WithContext(ctx)
 	g.SetLimit(runtime.GOMAXPROCS(0))
 	for i := first; i <= last; i++ {
-		g.Go(func() error { return v.check(ctx, f, i) })
+		g.Go(func() error { return check(ctx, f, i) })
 	}
 	return g.Wait()
 }
 
 func (v *verification) checkAll(ctx context.Context, f *os.File) error {
-	return v.checkRange(ctx, f, 0, v.list.Count()-1)
+	return v.checkRange(ctx, f, 0, v.list.Count()-1, v.check)
 }
 
 // pieceBuffers is a bounded pool of buffers for pieces that are being verified.
@@ -289,8 +299,8 @@ type pieceBuffers struct {
 	slots chan struct{} // semaphore limiting the buffers in use
 }
 
-func newPieceBuffers() *pieceBuffers {
-	return &pieceBuffers{slots: make(chan struct{}, min(maxChecks, runtime.GOMAXPROCS(0)))}
+func newPieceBuffers(limit int) *pieceBuffers {
+	return &pieceBuffers{slots: make(chan struct{}, limit)}
 }
 
 // get returns a buffer of n bytes, blocking until one is available. The caller must call release.

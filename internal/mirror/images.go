@@ -294,10 +294,8 @@ func (c Images) fetchBytes(ctx context.Context, src backend, blob oci.Descriptor
 }
 
 // WriteBlob writes a blob from repo to w, even if the blob is too large to cache. It returns an error if the blob's
-// size does not match the descriptor. A stored blob is verified again and repaired if necessary, because damage in an
-// archive would go unnoticed until the archive is needed.
+// size does not match the descriptor.
 func (c Images) WriteBlob(ctx context.Context, w io.Writer, repo oci.Repository, blob oci.Descriptor) error {
-	c.m.store.MarkUnverified(blob.Digest)
 	b, err := c.openBlob(ctx, repo, blob)
 	if err != nil {
 		return err

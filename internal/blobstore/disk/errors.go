@@ -31,6 +31,14 @@ func Full(err error) bool { return errors.Is(err, syscall.ENOSPC) || errors.Is(e
 
 var castagnoli = crc32.MakeTable(crc32.Castagnoli)
 
+// Checksum extends the CRC-32C sum, which is 0 for empty data, with the concatenation of parts.
+func Checksum(sum uint32, parts ...[]byte) uint32 {
+	for _, part := range parts {
+		sum = crc32.Update(sum, castagnoli, part)
+	}
+	return sum
+}
+
 // AddChecksum returns data prefixed with its 4-byte CRC-32C.
 func AddChecksum(data []byte) []byte {
 	return append(binary.BigEndian.AppendUint32(nil, crc32.Checksum(data, castagnoli)), data...)

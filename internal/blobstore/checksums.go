@@ -1,0 +1,58 @@
+package blobstore
+
+import (
+	"context"
+	"os"
+	"sync/atomic"
+
+	"github.com/pullonce/pullonce/internal/blobstore/disk"
+)
+
+const (
+	// checksumStep is the size of each read for a checksum. It is small enough to stay in the CPU's cache.
+	checksumStep = 128 << 10
+	// maxChecksumReads limits these concurrent reads, to bound memory use. It exceeds the number of cores, so that
+	// clients whose data is not in the page cache do not delay other clients.
+	maxChecksumReads = 64
+)
+
+// pieceSums holds the CRC-32C of each piece that has matched its hash, or 0 if the checksum is unknown. A checksum
+// finds new damage at a fraction of the cost of a hash. It is not saved, because a restart repeats the verification.
+type pieceSums []atomic.Uint32
+
+// record stores the checksum of piece i, which is the concatenation of parts.
+func (s pieceSums) record(i int, parts ...[]byte) { s[i].Store(disk.Checksum(0, parts...)) }
+
+// recheck is like check, but also reads a verified piece, because it may have been damaged since. It hashes such a
+// piece only if the checksum is unknown or differs.
+func (v *verification) recheck(ctx context.Context, f *os.File, i int) error {
+	switch {
+	case v.hasher != nil || !v.has(i):
+		return v.check(ctx, f, i)
+	case v.matchesChecksum(f, i):
+		return nil
+	}
+	return v.hashPiece(f, i)
+}
+
+// matchesChecksum reports whether piece i of f is readable and has its recorded checksum.
+func (v *verification) matchesChecksum(f *os.File, i int) bool {
+	want := v.sums[i].Load()
+	if want == 0 {
+		return false
+	}
+
+	buf, release := v.checker.checksumBuffers.get(checksumStep)
+	defer release()
+
+	var sum uint32
+	off, n := v.list.Bounds(i)
+	for end := off + n; off < end; off += checksumStep {
+		data := buf[:min(checksumStep, end-off)]
+		if v.checker.dir.ReadAt(f, data, off) != nil {
+			return false
+		}
+		sum = disk.Checksum(sum, data)
+	}
+	return sum == want
+}
