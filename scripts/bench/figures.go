@@ -106,6 +106,12 @@ func figures() []figure {
 			measure: measureCPU,
 		},
 		{
+			name:    "warm-read",
+			about:   "throughput and CPU of a node that serves a cached layer to 1 and 16 clients",
+			runTime: 25 * time.Second,
+			measure: measureWarmRead,
+		},
+		{
 			name:    "idle",
 			about:   "CPU and memory of an idle node in a farm of 32",
 			runTime: 50 * time.Second,

@@ -25,7 +25,7 @@ func sections() []section {
 		{"Failures and overload", []string{"owner-dies", "busy-hosts", "disks-stall"}},
 		{"Scaling with farm size", []string{scaleFigure}},
 		{"Waves and power loss in large farms", []string{wavesFigure, powerFigure}},
-		{"Resource usage", []string{"cpu", "idle", "many-blobs", "puppets"}},
+		{"Resource usage", []string{"cpu", "warm-read", "idle", "many-blobs", "puppets"}},
 	}
 }
 
