@@ -94,6 +94,7 @@ func (c *parentRegistration) open(ctx context.Context, without []string, token s
 		Refuted:       c.blocklist.refuted.Has(c.local.digest),
 		Token:         token,
 		LikelyPrivate: access.LikelyPrivate,
+		KnownPublic:   access.KnownPublic,
 		RateLimited:   c.limited,
 		DownloadLimit: c.peers.Download.Rate(),
 		Delegated:     c.rootPath.isDelegate(c.parent.ID),

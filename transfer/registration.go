@@ -120,6 +120,7 @@ func (mgr *Manager) swarmFor(
 		Size:          max(0, q.GetSize()),
 		Prefetch:      q.GetAhead(),
 		LikelyPrivate: q.GetLikelyPrivate(),
+		KnownPublic:   q.GetKnownPublic(),
 		node:          q.GetNode().GetId(),
 		token:         q.GetToken(),
 	})

@@ -33,7 +33,12 @@ type target struct {
 func (t target) repository() oci.Repository { return t.repo }
 
 func (t target) want(size int64) transfer.BlobRequest {
-	return transfer.BlobRequest{Repository: t.repo, Digest: t.ref.Digest, Size: size}
+	return transfer.BlobRequest{
+		Repository:  t.repo,
+		Digest:      t.ref.Digest,
+		Size:        size,
+		KnownPublic: t.m.upstreams.isKnownPublic(t.cacheKey),
+	}
 }
 
 // backendFor returns the backend for k. Hosted and imported images are served from the catalog, and all others from the

@@ -77,7 +77,7 @@ func (b *storedBlob) WriteRange(ctx context.Context, w io.Writer, off, n int64) 
 // the corrupt pieces.
 func (b *storedBlob) writeRepaired(ctx context.Context, w io.Writer, off, n int64) error {
 	b.m.metrics.repaired.Inc()
-	h, err := b.m.joinSwarm(ctx, transfer.BlobRequest{Repository: b.repo, Digest: b.blob.Digest(), Size: b.blob.Size()})
+	h, err := b.m.joinSwarm(ctx, target{b.m, blobKey(b.repo, b.blob.Digest())}.want(b.blob.Size()))
 	if err != nil {
 		return err
 	}

@@ -23,6 +23,8 @@ type requestAuth struct {
 
 	skipRejectionCache bool // a rejection does not mark the repository as private
 	likelyPrivate      bool // try a client's credentials first; see identities
+	knownPublic        bool // another node knows that the digest is public; see requestAnonymously
+	isUnrecorded       bool // the result will not be cached, so it cannot make content public
 }
 
 // withoutCredentials is for lookups whose result any client may read. withCredentials is for lookups on behalf of a
@@ -35,13 +37,14 @@ var (
 // authOf returns the credentials that a server may use to answer q.
 func authOf(q tracker.Query) requestAuth {
 	if q.Anonymous {
-		return withoutCredentials
+		return requestAuth{knownPublic: q.KnownPublic}
 	}
 	return requestAuth{
 		credentials:   true,
 		remote:        true,
 		token:         q.Token,
 		likelyPrivate: q.LikelyPrivate && q.Kind == tracker.StatBlob,
+		knownPublic:   q.KnownPublic,
 	}
 }
 
@@ -108,10 +111,13 @@ func (u *Upstreams) tryIdentities(
 		}
 
 		sent := time.Now()
+		send := func(c *upstream.Client) (entry, error) { return request(who, c) }
 		var e entry
-		e, err = request(who, client.As(who.Identity))
 		if who.anonymous {
+			e, err = u.requestAnonymously(k, r, client.As(who.Identity), sent, send)
 			anonymousErr = err
+		} else {
+			e, err = send(client.As(who.Identity))
 		}
 		if who.anonymous && !r.skipRejectionCache {
 			u.recordAnonymousResult(k, err)

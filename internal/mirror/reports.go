@@ -153,6 +153,7 @@ func (p *pullReports) send(ctx context.Context, k cacheKey, r requestAuth) error
 
 	r.skipRejectionCache = true
 	r.likelyPrivate = r.credentials
+	r.isUnrecorded = true
 	_, err := p.names.upstreams.tryIdentities(ctx, k, r, func(_ identity, c *upstream.Client) (entry, error) {
 		return p.names.getManifest(ctx, c, k)
 	})

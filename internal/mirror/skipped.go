@@ -164,13 +164,14 @@ func (s *skippedLayers) queryOwner(ctx context.Context, k cacheKey) error {
 	q := k.query()
 	q.Anonymous = true
 	q.Background = true
+	q.KnownPublic = s.names.upstreams.isKnownPublic(k)
 
 	reply, err := s.names.owners.QueryOwner(ctx, k.ownerKey(), q,
 		func(ctx context.Context, _ search.Attempt) (tracker.Response, error) {
 			if !s.names.cfg.Server { // fail on an agent, whose cache would not help other nodes
 				return tracker.Response{}, oci.FarmError("no server is responding")
 			}
-			return s.resolve(ctx, k)
+			return s.resolve(ctx, k, q.KnownPublic)
 		})
 
 	if err == nil && reply.IsRemote && !reply.Digest.IsZero() {
@@ -181,7 +182,8 @@ func (s *skippedLayers) queryOwner(ctx context.Context, k cacheKey) error {
 
 // resolve is the server side of queryOwner. It returns an empty response if the link is unverified. All upstream errors
 // become oci.ErrNotFound, so that the request is not retried on another server.
-func (s *skippedLayers) resolve(ctx context.Context, k cacheKey) (tracker.Response, error) {
+func (s *skippedLayers) resolve(ctx context.Context, k cacheKey, knownPublic bool) (tracker.Response, error) {
+	r := requestAuth{skipRejectionCache: true, knownPublic: knownPublic}
 	return share(ctx, s.names.requests, "skipped "+k.String(), func(ctx context.Context) (tracker.Response, error) {
 		if e, ok := s.names.readable(k, withoutCredentials); ok {
 			return e.forPeer(), nil
@@ -190,11 +192,11 @@ func (s *skippedLayers) resolve(ctx context.Context, k cacheKey) (tracker.Respon
 			return tracker.Response{}, err
 		}
 
-		e, err := s.names.queryUpstream(ctx, k, requestAuth{skipRejectionCache: true})
+		e, err := s.names.queryUpstream(ctx, k, r)
 		if err != nil {
 			err = fmt.Errorf("%w: %v", oci.ErrNotFound, err) //nolint:errorlint // the cause must have no effect
 		}
-		if err != nil || !s.mayLink(ctx, k, e) {
+		if err != nil || !s.mayLink(ctx, k, r, e) {
 			s.unlinked.Set(k, err)
 			return tracker.Response{}, err
 		}
@@ -205,9 +207,9 @@ func (s *skippedLayers) resolve(ctx context.Context, k cacheKey) (tracker.Respon
 
 // mayLink reports whether the upstream's response e can be accepted as the repository link k. It verifies small layers
 // if necessary. Large layers that need verification are rejected, to avoid a download that no client has requested.
-func (s *skippedLayers) mayLink(ctx context.Context, k cacheKey, e entry) bool {
+func (s *skippedLayers) mayLink(ctx context.Context, k cacheKey, r requestAuth, e entry) bool {
 	if e.Size < 0 || e.Size >= minDistinctiveSize {
 		return !s.names.needsVerification(ctx, k, e)
 	}
-	return s.names.verify(ctx, k, requestAuth{skipRejectionCache: true}, e) == nil
+	return s.names.verify(ctx, k, r, e) == nil
 }

@@ -55,6 +55,7 @@ func (s upstreamBackend) manifest(ctx context.Context, headOnly bool) (Manifest,
 	out.Size = int64(len(e.Body))
 	if !headOnly {
 		s.m.served.record(s.repo, out, open)
+		s.m.upstreams.listings.record(s.repo, e)
 	}
 	if !headOnly && !isStale {
 		// A permission, even an expired one, indicates that the repository has become private since e was cached.
@@ -300,6 +301,9 @@ func (s upstreamBackend) allowPeer(ctx context.Context) error {
 
 func (s upstreamBackend) readManifest(ctx context.Context) (Manifest, error) {
 	e, err := s.m.names.lookUp(ctx, s.cacheKey, withCredentials)
+	if err == nil {
+		s.m.upstreams.listings.record(s.repo, e)
+	}
 	return Manifest{MediaType: e.MediaType, Raw: e.Body}, err
 }
 

@@ -27,6 +27,7 @@ type Upstreams struct {
 	clients           map[string]*upstream.Client
 	unmirrored        *lru.Cache[string, struct{}]
 	cache             *entryCache
+	listings          publicListings
 	credentials       *ClientCredentials
 	rejections        *lru.Cache[oci.Repository, rejection]
 	rejectedKeys      *lru.Cache[cacheKey, time.Time]             // when each tag or manifest was last rejected
@@ -40,6 +41,7 @@ func OpenUpstreams(cfg Config, store *blobstore.Store, log *slog.Logger) (*Upstr
 		cfg:          cfg,
 		clients:      make(map[string]*upstream.Client),
 		cache:        newEntryCache(cfg, store, log),
+		listings:     newPublicListings(),
 		rejections:   lru.New[oci.Repository, rejection](maxRepositories, 0),
 		rejectedKeys: lru.New[cacheKey, time.Time](maxRepositories, rejectionTTL),
 		unmirrored:   lru.New[string, struct{}](maxUnmirrored, unmirroredTTL),
@@ -152,6 +154,8 @@ func (u *Upstreams) Blob(
 		remote:        r.Node != "",
 		token:         r.Token,
 		likelyPrivate: r.LikelyPrivate,
+		knownPublic:   r.KnownPublic,
+		isUnrecorded:  !u.cfg.Server, // see confirmRepoLink
 	}
 	repoLink, err := u.tryIdentities(ctx, k, allowed,
 		func(who identity, c *upstream.Client) (_ entry, err error) {

@@ -27,7 +27,7 @@ type authorizer struct {
 	// lacksCertificate is set if a client certificate is configured but this identity is not allowed to use it.
 	lacksCertificate bool
 
-	tokens    *lru.Cache[challenge, string]
+	tokens    *lru.Cache[challenge, cachedToken]
 	scopes    *lru.Cache[string, string] // keyed by repository; omits default scopes
 	redirects *lru.Cache[redirectKey, *url.URL]
 	flight    singleflight.Group
@@ -46,7 +46,7 @@ func newAuthorizer(r *registry, tokens, redirects int) *authorizer {
 	return &authorizer{
 		registry:         r,
 		lacksCertificate: r.cfg.CertFile != "",
-		tokens:           lru.New[challenge, string](tokens, 0),
+		tokens:           lru.New[challenge, cachedToken](tokens, 0),
 		scopes:           lru.New[string, string](tokens, maxTokenTTL),
 		redirects:        lru.New[redirectKey, *url.URL](redirects, 0),
 	}
@@ -100,7 +100,7 @@ func (l *challengeCache) hasVaried() bool {
 // authorize returns the Authorization header for a request to repository, fetching a token if necessary. It returns ""
 // if the registry has not requested authentication. It also returns "" if this identity cannot satisfy the challenge,
 // because public content may still be readable.
-func (a *authorizer) authorize(ctx context.Context, repository string) (string, error) {
+func (a *authorizer) authorize(ctx context.Context, repository string, age tokenAge) (string, error) {
 	switch {
 	case a.malformed:
 		return "", fmt.Errorf("%w: the client's authorization scheme is not supported", oci.ErrUnauthorized)
@@ -121,7 +121,7 @@ func (a *authorizer) authorize(ctx context.Context, repository string) (string, 
 		return "", err // a local error, so don't mark the challenge as failed
 	}
 
-	authorization, err := a.authorizationFor(ctx, ch, a.scopeFor(repository), creds)
+	authorization, err := a.authorizationFor(ctx, ch, a.scopeFor(repository), creds, age)
 	cancelled := ctx.Err() != nil && !errors.Is(context.Cause(ctx), errNoFirstByte)
 	if err != nil && !cancelled {
 		a.failedChallenge.Store(&ch)
@@ -137,15 +137,19 @@ func (a *authorizer) authorize(ctx context.Context, repository string) (string, 
 // even if ch failed earlier. A rejected request is retried only once (see sendToRegistry). An anonymous first attempt
 // would spend that retry on the cached token, leaving no chance to replace the token if it is stale.
 func (a *authorizer) hasToken(ch challenge, repository string) bool {
-	ch.scope = a.scopeFor(repository)
-	_, ok := a.tokens.Get(ch)
+	_, ok := a.cachedToken(ch, repository)
 	return ok
+}
+
+func (a *authorizer) cachedToken(ch challenge, repository string) (cachedToken, bool) {
+	ch.scope = a.scopeFor(repository)
+	return a.tokens.Get(ch)
 }
 
 // retryAfterChallenge returns the Authorization header for a retry after a 401, or oci.ErrUnauthorized if a retry
 // cannot help. rejected is the previous Authorization header, and headers holds the response's WWW-Authenticate values.
 func (a *authorizer) retryAfterChallenge(
-	ctx context.Context, repository, rejected string, headers []string,
+	ctx context.Context, repository, rejected string, headers []string, age tokenAge,
 ) (string, error) {
 	ch, ok := a.learnChallenge(repository, headers)
 	if !ok {
@@ -162,16 +166,16 @@ func (a *authorizer) retryAfterChallenge(
 		a.scopes.Set(repository, scope)
 	}
 
-	return a.renew(ctx, ch, scope, rejected)
+	return a.renew(ctx, ch, scope, rejected, age)
 }
 
 // retryAfterDenial returns the Authorization header for a retry after a 403, or "" if a retry cannot help. Some
 // registries report an expired password or token with 403 instead of a challenge.
-func (a *authorizer) retryAfterDenial(ctx context.Context, repository, rejected string) (string, error) {
+func (a *authorizer) retryAfterDenial(ctx context.Context, repository, rejected string, age tokenAge) (string, error) {
 	if a.clientToken != "" {
 		return "", nil
 	}
-	authorization, err := a.renew(ctx, a.registry.lastChallenge.get(repository), a.scopeFor(repository), rejected)
+	authorization, err := a.renew(ctx, a.registry.lastChallenge.get(repository), a.scopeFor(repository), rejected, age)
 	if errors.Is(err, oci.ErrUnauthorized) {
 		return "", nil
 	}
@@ -181,9 +185,9 @@ func (a *authorizer) retryAfterDenial(ctx context.Context, repository, rejected 
 // renew returns a new Authorization header to replace the rejected header, which is "" if the request had none. It
 // discards the rejected token and reloads the credentials, because either may have expired. It returns
 // oci.ErrUnauthorized if the new header would be the same.
-func (a *authorizer) renew(ctx context.Context, ch challenge, scope, rejected string) (string, error) {
+func (a *authorizer) renew(ctx context.Context, ch challenge, scope, rejected string, age tokenAge) (string, error) {
 	ch.scope = scope
-	if token, _ := a.tokens.Get(ch); rejected == "Bearer "+token { // another request may have renewed it already
+	if token, _ := a.tokens.Get(ch); rejected == "Bearer "+token.text { // another request may have renewed it already
 		a.tokens.Remove(ch)
 	}
 	if rejected != "" {
@@ -195,7 +199,7 @@ func (a *authorizer) renew(ctx context.Context, ch challenge, scope, rejected st
 		return "", err
 	}
 
-	authorization, err := a.authorizationFor(ctx, ch, scope, creds)
+	authorization, err := a.authorizationFor(ctx, ch, scope, creds, age)
 	if err == nil && authorization == rejected {
 		return "", fmt.Errorf("%w: registry rejected the credentials", oci.ErrUnauthorized)
 	}
@@ -238,14 +242,14 @@ func (a *authorizer) scopeFor(repository string) string {
 
 // authorizationFor returns the Authorization header that satisfies ch with creds. It may request a token for scope.
 func (a *authorizer) authorizationFor(
-	ctx context.Context, ch challenge, scope string, creds Credentials,
+	ctx context.Context, ch challenge, scope string, creds Credentials, age tokenAge,
 ) (string, error) {
 	switch {
 	case creds.Token != "":
 		return "Bearer " + string(creds.Token), nil
 	case ch.scheme == schemeBearer:
 		ch.scope = scope
-		token, err := a.token(ctx, ch)
+		token, err := a.token(ctx, ch, age)
 		if err != nil {
 			return "", fmt.Errorf("%w: %w", errNoToken, err)
 		}

@@ -27,6 +27,7 @@ type Client struct {
 	*registry
 	identity         identityKind
 	clientAuthorizer *authorizer // nil unless identity is identityClient
+	needsNewToken    bool        // see WithNewToken
 }
 
 // registry is the state that all Clients of one upstream share.

@@ -82,7 +82,7 @@ func TestIdentityCachesAreBounded(t *testing.T) {
 		}
 
 		for j := range 100 {
-			view.clientAuthorizer.tokens.SetFor(challenge{scope: strconv.Itoa(j)}, "t", time.Hour)
+			view.clientAuthorizer.tokens.SetFor(challenge{scope: strconv.Itoa(j)}, cachedToken{text: "t"}, time.Hour)
 			view.clientAuthorizer.redirects.SetFor(redirectKey{strconv.Itoa(j), oci.Digest{}}, nil, time.Hour)
 		}
 		n := len(view.clientAuthorizer.tokens.Keys())

@@ -109,7 +109,7 @@ func (c *Client) logIn(ctx context.Context, a *authorizer, ch challenge, creds C
 		return err
 	}
 
-	authorization, err := a.authorizationFor(ctx, ch, "", creds)
+	authorization, err := a.authorizationFor(ctx, ch, "", creds, anyToken)
 	if err != nil {
 		return err
 	}

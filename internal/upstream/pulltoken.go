@@ -39,7 +39,7 @@ func (c *Client) PullToken(ctx context.Context, path string) (token Secret, expi
 		}
 	}
 
-	authorization, err := a.authorize(limited, path)
+	authorization, err := a.authorize(limited, path, anyToken)
 	if err != nil {
 		return "", time.Time{}, c.wrapError(ctx, what, err)
 	}

@@ -83,7 +83,7 @@ func (c *Client) sendToRedirect(ctx context.Context, r request, target *url.URL)
 	if !sameOrigin(target, c.base) {
 		return c.sendToOtherHost(ctx, r, target)
 	}
-	authorization, err := r.authorizer.authorize(ctx, r.repository)
+	authorization, err := r.authorizer.authorize(ctx, r.repository, c.tokenAge(r))
 	if err != nil {
 		return nil, err
 	}
@@ -111,7 +111,7 @@ func (c *Client) sendToOtherHost(ctx context.Context, r request, target *url.URL
 
 	rejected := ""
 	for range 2 { // the first token may be a stale cache entry
-		authorization, err := anonymous.renew(ctx, ch, ch.scope, rejected)
+		authorization, err := anonymous.renew(ctx, ch, ch.scope, rejected, c.tokenAge(r))
 		if _, temporary := errors.AsType[*transient](err); temporary {
 			return discardOnError(resp, err)
 		}

@@ -213,7 +213,8 @@ func (c *Client) sendToRegistry(ctx context.Context, r request) (*http.Response,
 	}
 
 	a.preconnectRealm(ctx)
-	first, err := a.authorize(ctx, r.repository)
+	age := c.tokenAge(r)
+	first, err := a.authorize(ctx, r.repository, age)
 	if err != nil {
 		return nil, err
 	}
@@ -229,11 +230,11 @@ func (c *Client) sendToRegistry(ctx context.Context, r request) (*http.Response,
 	switch {
 	case resp.StatusCode == http.StatusUnauthorized:
 		discard(resp) // free the connection for the token request
-		second, err = a.retryAfterChallenge(ctx, r.repository, first, resp.Header.Values("WWW-Authenticate"))
+		second, err = a.retryAfterChallenge(ctx, r.repository, first, resp.Header.Values("WWW-Authenticate"), age)
 	case resp.StatusCode == http.StatusForbidden && first != "":
-		second, err = a.retryAfterDenial(ctx, r.repository, first)
+		second, err = a.retryAfterDenial(ctx, r.repository, first, age)
 	case credsMayHelp && first == "" && a.source != nil:
-		second, err = c.authorizeWithoutChallenge(ctx, a, r.repository)
+		second, err = c.authorizeWithoutChallenge(ctx, r)
 	}
 	if second == "" || err != nil {
 		return discardOnError(resp, err)
@@ -261,8 +262,9 @@ func (c *Client) isScopeDenial(a *authorizer, resp *http.Response) bool {
 
 // authorizeWithoutChallenge returns an Authorization header for a registry that rejected an anonymous request without
 // sending a challenge. It obtains a challenge from /v2/ if necessary, and returns "" if there is none.
-func (c *Client) authorizeWithoutChallenge(ctx context.Context, a *authorizer, repository string) (string, error) {
-	if c.lastChallenge.get(repository).scheme == "" && c.challengeProbes.Allow() {
+func (c *Client) authorizeWithoutChallenge(ctx context.Context, r request) (string, error) {
+	a := r.authorizer
+	if c.lastChallenge.get(r.repository).scheme == "" && c.challengeProbes.Allow() {
 		resp, err := c.ping(ctx, a)
 		if err != nil {
 			return "", err
@@ -270,7 +272,7 @@ func (c *Client) authorizeWithoutChallenge(ctx context.Context, a *authorizer, r
 		discard(resp)
 	}
 	a.failedChallenge.Store(nil)
-	return a.authorize(ctx, repository)
+	return a.authorize(ctx, r.repository, c.tokenAge(r))
 }
 
 // ping requests /v2/ anonymously. A 401 shows that the registry works, so ping stores its challenge and changes the

@@ -26,21 +26,61 @@ const (
 	clientID         = "pullonce"
 )
 
+// A tokenAge limits the age of the cached token that a request may use.
+type tokenAge time.Duration
+
+const (
+	anyToken = tokenAge(maxTokenTTL)
+	newToken = tokenAge(5 * time.Second) // see Client.WithNewToken
+)
+
+type cachedToken struct {
+	text       string
+	receivedAt time.Time
+}
+
+func (t cachedToken) isWithin(age tokenAge) bool {
+	return time.Since(t.receivedAt) < time.Duration(age)
+}
+
+// WithNewToken returns a Client like c whose requests fail rather than use a token that is five seconds old or older. A
+// registry honors a token until it expires, even if the access that it grants has been withdrawn. If no new token is
+// available, other Clients continue to use the old one.
+func (c *Client) WithNewToken() *Client {
+	view := *c
+	view.needsNewToken = true
+	return &view
+}
+
+// HasOldToken reports whether the repository at path has a cached token that WithNewToken would not use.
+func (c *Client) HasOldToken(path string) bool {
+	token, ok := c.authorizer(path).cachedToken(c.lastChallenge.get(path), path)
+	return ok && !token.isWithin(newToken)
+}
+
+// tokenAge returns the limit for r's token. A resumed download may use any token, since its first response was valid.
+func (c *Client) tokenAge(r request) tokenAge {
+	if c.needsNewToken && !r.budget.streaming {
+		return newToken
+	}
+	return anyToken
+}
+
 // token returns a valid token for the challenge ch, from the cache or from the token service.
-func (a *authorizer) token(ctx context.Context, ch challenge) (string, error) {
-	if token, ok := a.tokens.Get(ch); ok {
-		return token, nil
+func (a *authorizer) token(ctx context.Context, ch challenge, age tokenAge) (string, error) {
+	if token, ok := a.tokens.Get(ch); ok && token.isWithin(age) {
+		return token.text, nil
 	}
 
 	key := fmt.Sprintf("%q", ch)
 	return share(ctx, &a.flight, key, a.registry.cfg.AuthTimeout, func(ctx context.Context) (string, error) {
-		if token, ok := a.tokens.Get(ch); ok {
-			return token, nil
+		if token, ok := a.tokens.Get(ch); ok && token.isWithin(newToken) { // another request has just finished
+			return token.text, nil
 		}
 
 		token, ttl, err := a.fetchToken(ctx, ch)
 		if err == nil {
-			a.tokens.SetFor(ch, token, ttl)
+			a.tokens.SetFor(ch, cachedToken{token, time.Now()}, ttl)
 		}
 
 		// Report a timeout as a connection error, so that another node retries the request. AuthTimeout is short, and

@@ -72,6 +72,7 @@ func encodeQuery(q Query) *trackerpb.DocumentRequest {
 		CachedOnly:    q.CachedOnly,
 		Background:    q.Background,
 		LikelyPrivate: q.LikelyPrivate,
+		KnownPublic:   q.KnownPublic,
 	}
 }
 
@@ -108,6 +109,7 @@ func parseQuery(q *trackerpb.DocumentRequest) (Query, error) {
 		CachedOnly:    q.GetCachedOnly(),
 		Background:    q.GetBackground(),
 		LikelyPrivate: q.GetLikelyPrivate(),
+		KnownPublic:   q.GetKnownPublic(),
 	}, nil
 }
 

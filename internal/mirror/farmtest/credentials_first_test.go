@@ -118,19 +118,25 @@ func TestPublicImageStaysPublicAfterLoggedInPull(t *testing.T) {
 }
 
 // If a cached public tag moves while anonymous requests are rate limited, the new image's layers must still be
-// recorded as public, so that anonymous clients can pull them during an outage (P15).
+// recorded as public, so that anonymous clients can pull them during an outage (P15). This requires the token service
+// to recover first: with only an old token, the image is indistinguishable from a push to a newly private repository.
 func TestPublicLayersStayPublicAfterStaleTag(t *testing.T) {
 	inMirrorFarm(t, func(m mirrorFarm) {
 		m.publish(m.Nodes...)
 		time.Sleep(testfarm.MirrorTagTTL)
 		_, objects := m.putSpreadImage(1)
-		m.limitAnonymous(hub.Manifest, hub.Token)
+		m.limitAnonymous(hub.Manifest)
+		noTokens := m.Hub.MustFault(
+			hub.Fault{Kind: hub.Token, Anonymous: true, Do: hub.Status, Status: http.StatusTooManyRequests})
 
 		token := "Bearer " + m.token("bob")
-		for _, object := range objects {
-			m.wantWithToken(http.StatusOK, token, object, m.Agent)
-		}
+		m.wantWithToken(http.StatusOK, token, objects[0], m.Agent)
 		m.wantFaulted()
+
+		testfarm.NoError(m.T, m.Hub.ClearFault(noTokens))
+		for _, blob := range objects[1:] {
+			m.wantWithToken(http.StatusOK, token, blob, m.Agent)
+		}
 
 		m.failUpstream(http.StatusServiceUnavailable)
 		time.Sleep(2 * time.Second)

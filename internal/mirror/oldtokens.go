@@ -1,0 +1,118 @@
+package mirror
+
+import (
+	"bytes"
+	"sync"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/internal/support/lru"
+	"github.com/pullonce/pullonce/internal/upstream"
+	"github.com/pullonce/pullonce/transfer/tracker"
+)
+
+// movedTagGrace is how long a tag's outdated entry remains valid while its new digest is being confirmed. It is shorter
+// than timing.StaleWait, after which clients would receive that entry.
+const movedTagGrace = 3 * time.Second
+
+// requestAnonymously calls send with the anonymous client c. If it succeeds, the result may be recorded as public.
+// sent is the time that the caller records for the result.
+//
+// An upstream honors a token until it expires, even if the repository has since become private and received a
+// confidential push. An old token can therefore confirm only content that is already known to be public (P6).
+func (u *Upstreams) requestAnonymously(
+	k cacheKey, r requestAuth, c *upstream.Client, sent time.Time, send func(*upstream.Client) (entry, error),
+) (entry, error) {
+	switch {
+	case r.isUnrecorded, k.isRepoLink() && (r.knownPublic || u.isKnownPublic(k)):
+		return send(c)
+	case k.isRepoLink(), !c.HasOldToken(k.repo.Path):
+		return send(c.WithNewToken())
+	}
+
+	// Most tags and lists have not changed or do not exist, so try the old token first.
+	seen, err := send(c)
+	if err != nil || u.revealsNothing(k, seen) {
+		return seen, err
+	}
+
+	// If the confirmation fails or is slow, the last known digest must not be served instead (ADR 43). The entry is not
+	// invalidated in advance, because the entries of the tag's other client classes could then not follow it.
+	invalidate := sync.OnceFunc(func() {
+		if before, _ := u.cache.get(k); k.kind == tracker.ResolveTag && before.Digest != seen.Digest {
+			u.cache.set(k, goneEntry(tagMoved, sent))
+		}
+	})
+	grace := time.AfterFunc(movedTagGrace, invalidate)
+
+	e, err := send(c.WithNewToken())
+	if isLate := !grace.Stop(); isLate || err != nil {
+		invalidate() // also waits for the timer's call
+	}
+	return e, err
+}
+
+// revealsNothing reports whether the response e for the tag or list k contains only what is already public.
+func (u *Upstreams) revealsNothing(k cacheKey, e entry) bool {
+	if k.kind == tracker.ResolveTag {
+		return u.isKnownPublic(digestKey(k.repo, e.Digest))
+	}
+	if k.kind == tracker.ListReferrers {
+		if index, err := oci.ParseManifest("", e.Body); err == nil && len(index.Manifests) == 0 {
+			return true
+		}
+	}
+
+	before, _ := u.cache.get(k)
+	return u.wasPublic(k) && bytes.Equal(before.Body, e.Body)
+}
+
+// isKnownPublic reports whether the manifest or blob k is recorded as public, or is listed in a public manifest that
+// this node has recently read. It grants no access: the upstream must still confirm the repository link.
+func (u *Upstreams) isKnownPublic(k cacheKey) bool {
+	_, isListed := u.listings.parts.Get(k)
+	return isListed || u.wasPublic(k)
+}
+
+const (
+	// listingTTL is how long the parts of a public manifest are remembered. No token is used for longer.
+	listingTTL = time.Hour
+	// relistAfter is the minimum interval between parses of the same manifest.
+	relistAfter = time.Minute
+	// maxListedParts limits the number of remembered parts. A forgotten part only costs a token request.
+	maxListedParts = 8192
+)
+
+// publicListings remembers the blobs and child manifests that public manifests list, so that a pull or warm-up job
+// that has its manifest does not depend on the token service again (P16).
+type publicListings struct {
+	manifests, parts *lru.Cache[cacheKey, struct{}]
+}
+
+func newPublicListings() publicListings {
+	return publicListings{
+		manifests: lru.New[cacheKey, struct{}](maxRecentRepositories, relistAfter),
+		parts:     lru.New[cacheKey, struct{}](maxListedParts, listingTTL),
+	}
+}
+
+// record remembers the parts of the manifest in e.Body, unless e is private.
+func (l publicListings) record(repo oci.Repository, e entry) {
+	k := digestKey(repo, e.Digest)
+	if _, isRecorded := l.manifests.Get(k); isRecorded || e.Private {
+		return
+	}
+
+	manifest, err := oci.ParseManifest("", e.Body)
+	if err != nil {
+		return
+	}
+
+	for _, blob := range manifest.Blobs() {
+		l.parts.Set(blobKey(repo, blob.Digest), struct{}{})
+	}
+	for _, child := range manifest.Manifests {
+		l.parts.Set(digestKey(repo, child.Digest), struct{}{})
+	}
+	l.manifests.Set(k, struct{}{})
+}
