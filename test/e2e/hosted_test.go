@@ -351,7 +351,8 @@ func (f *guideFarm) checkPuller(server *shell, pusher, puller guideClient) {
 	puller.wantPull(image, puller.pull)
 
 	const name = "farm.internal:5000/" + guideImage
-	if err := puller.do(image, "docker tag "+name+" "+name+"-copy; docker push "+name+"-copy"); !systemtest.IsAccessDenied(err) {
+	err := puller.do(image, "docker tag "+name+" "+name+"-copy; docker push "+name+"-copy")
+	if err == nil || !strings.Contains(err.Error(), "does not have write permission") {
 		f.t.Errorf("%s: push as the read-only user = %v; want a denial", puller.name, err)
 	}
 }
