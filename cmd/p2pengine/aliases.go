@@ -24,13 +24,15 @@ const (
 // A tagList caches the names of the engine's tags, because listing them is expensive. The names may be outdated.
 type tagList struct {
 	names    []string
-	failed   bool   // whether the last attempt failed
-	pins     string // describes the orders at the last attempt
+	failed   bool        // whether the last attempt failed
+	pins     string      // describes the orders at the last attempt
+	pending  []oci.Image // the images in the last orders whose tags were not all applied
 	listedAt time.Time
 }
 
-// refresh lists the engine's tags if there are pins, and the pins have changed or listInterval has passed. If that
-// fails, it keeps the previous names: a single corrupt image makes Podman's list fail, which must not stop other work.
+// refresh lists the engine's tags if there are pins, and the pins have changed, a deployment has started or
+// listInterval has passed. If that fails, it keeps the previous names: a single corrupt image makes Podman's list fail,
+// which must not stop other work.
 //
 // It also keeps the names that may refer to a pin. Docker may list such a name only while a container uses it (see
 // docker.listTags), but a rollback must move the tag even after that container has crashed.
@@ -41,13 +43,20 @@ func (l *tagList) refresh(ctx context.Context, engine driver, s setup, orders p2
 	}
 
 	parts := []any{orders.Pins}
+	var pending []oci.Image
 	for _, order := range orders.Images {
 		if len(order.Tags) > 0 { // warming an image that is already pinned changes only this field
 			parts = append(parts, order.Image, order.Tags)
 		}
+		if len(order.Tags) > len(order.Applied) {
+			pending = append(pending, order.Image)
+		}
 	}
+
 	pins := fmt.Sprint(parts...)
-	if pins == l.pins && time.Since(l.listedAt) < listInterval {
+	hasNewDeployment := slices.ContainsFunc(pending, func(i oci.Image) bool { return !slices.Contains(l.pending, i) })
+	l.pending = pending
+	if pins == l.pins && !hasNewDeployment && time.Since(l.listedAt) < listInterval {
 		return
 	}
 

@@ -130,6 +130,9 @@ func (c containerd) tag(ctx context.Context, i image, name, tag string) error {
 	return c.addName(ctx, i, name+":"+tag)
 }
 
+// wasPulled assumes a pull, because containerd keeps no event log, and builders do not use CRI's namespace by default.
+func (containerd) wasPulled(context.Context, image) bool { return true }
+
 // addName gives an image an additional name by copying its containerd image record. The CRI plugin picks up the change
 // asynchronously, so addName waits until the new name is visible through CRI.
 func (c containerd) addName(ctx context.Context, i image, name string) error {

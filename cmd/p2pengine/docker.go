@@ -11,6 +11,7 @@ import (
 	"slices"
 	"strings"
 	"sync/atomic"
+	"time"
 
 	"github.com/distribution/reference"
 
@@ -68,13 +69,14 @@ func (d *docker) inspect(ctx context.Context, name string) (image, error) {
 	var response struct {
 		ID, Architecture string
 		RepoDigests      []string
+		Metadata         struct{ LastTagTime time.Time }
 	}
 	err := d.get(ctx, "/images/"+name+"/json", &response)
 	if isNotFound(err) {
 		return image{}, nil
 	}
 
-	i := image{id: response.ID, name: name, repoDigests: response.RepoDigests}
+	i := image{id: response.ID, name: name, repoDigests: response.RepoDigests, taggedAt: response.Metadata.LastTagTime}
 	i.mayBeForeign = i.id != "" && response.Architecture != runtime.GOARCH
 	if d.containerdStore.Load() {
 		i.digest, _ = oci.ParseDigest(response.ID)

@@ -8,6 +8,7 @@ import (
 	"os"
 	"slices"
 	"strings"
+	"time"
 
 	"github.com/distribution/reference"
 
@@ -38,6 +39,8 @@ type driver interface {
 	findPulled(ctx context.Context, s setup, wanted oci.Image) (image, error)
 	// tag tags an existing image as name:tag.
 	tag(ctx context.Context, i image, name, tag string) error
+	// wasPulled reports whether the tag i.name is known to have a pulled image rather than a local one.
+	wasPulled(ctx context.Context, i image) bool
 }
 
 // setup holds the node and container engine settings that affect pulls.
@@ -56,6 +59,8 @@ type image struct {
 	name        string     // the name or ID that was looked up
 	repoDigests []string   // references of the form name@digest
 	digest      oci.Digest // some engines report this even for an image with no names
+	repoTags    []string   // references of the form name:tag; set only for Podman
+	taggedAt    time.Time  // when the image last received a tag; set only for Docker
 	// mayBeForeign is true if the image has another architecture than this host. It is also true if the architecture is
 	// empty, which Docker 29 reports if it has only other platforms.
 	mayBeForeign bool

@@ -8,6 +8,7 @@ import (
 	"net/url"
 	"runtime"
 	"slices"
+	"strings"
 
 	"github.com/pullonce/pullonce/internal/engine/engineconfig"
 	"github.com/pullonce/pullonce/internal/oci"
@@ -39,14 +40,14 @@ func (podman) names(_ setup, repo oci.Repository) []string { return []string{rep
 func (p podman) inspect(ctx context.Context, name string) (image, error) {
 	var response struct {
 		ID, Digest, Architecture string
-		RepoDigests              []string
+		RepoDigests, RepoTags    []string
 	}
 	err := p.get(ctx, libpod+"/images/"+name+"/json", &response)
 	if isNotFound(err) {
 		return image{}, nil
 	}
 
-	i := image{id: response.ID, name: name, repoDigests: response.RepoDigests}
+	i := image{id: response.ID, name: name, repoDigests: response.RepoDigests, repoTags: response.RepoTags}
 	i.digest, _ = oci.ParseDigest(response.Digest)
 	i.mayBeForeign = response.Architecture != runtime.GOARCH
 	return i, err
@@ -86,7 +87,9 @@ func (p podman) pull(ctx context.Context, s setup, wanted oci.Image, grant strin
 	return p.post(ctx, libpod+"/images/"+name+"/untag", query, nil)
 }
 
-func ownTag(i oci.Image) string { return "pullonce-" + i.Digest.Hex()[:12] }
+const ownTagPrefix = "pullonce-"
+
+func ownTag(i oci.Image) string { return ownTagPrefix + i.Digest.Hex()[:12] }
 
 // findPulled verifies the digest, because the tag contains only a part of it, and users can move the tag.
 func (p podman) findPulled(ctx context.Context, _ setup, wanted oci.Image) (image, error) {
@@ -99,4 +102,10 @@ func (p podman) findPulled(ctx context.Context, _ setup, wanted oci.Image) (imag
 
 func (p podman) tag(ctx context.Context, i image, name, tag string) error {
 	return p.post(ctx, libpod+"/images/"+i.id+"/tag", url.Values{"repo": {name}, "tag": {tag}}, nil)
+}
+
+// wasPulled recognizes only images that p2pengine has pulled, such as the version that a rollback replaced. Podman's
+// event log cannot identify other pulls, because it also records a pull whenever a container uses a local image.
+func (podman) wasPulled(_ context.Context, i image) bool {
+	return slices.ContainsFunc(i.repoTags, func(name string) bool { return strings.Contains(name, ":"+ownTagPrefix) })
 }

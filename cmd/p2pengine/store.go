@@ -63,12 +63,16 @@ func (s store) namesOf(tag oci.Image) []tagName {
 
 // moveTags points each tag in order.Tags at image i. It returns the full names of the tags that changed. If it cannot
 // move a tag, it continues with the others.
+//
+// For the tags in order.Applied, it only restores missing tags and undoes pulls. Any other change may be a local build,
+// and reverting that would make the next push publish the old image.
 func (s store) moveTags(ctx context.Context, i image, order p2pengineapi.Order) (moved []string, _ error) {
 	var errs []error
 	for _, tag := range order.Tags {
-		for _, name := range s.namesOf(oci.Image{Repository: order.Image.Repository, Tag: tag}) {
+		isApplied := slices.Contains(order.Applied, tag)
+		for _, name := range s.namesOf(order.Pin(tag).ByTag()) {
 			full := name.repository + ":" + tag
-			switch changed, err := s.moveTag(ctx, i, name, tag); {
+			switch changed, err := s.moveTag(ctx, i, name, tag, isApplied); {
 			case err != nil:
 				errs = append(errs, fmt.Errorf("move the tag %s: %w", full, err))
 			case changed:
@@ -79,7 +83,7 @@ func (s store) moveTags(ctx context.Context, i image, order p2pengineapi.Order) 
 	return moved, errors.Join(errs...)
 }
 
-func (s store) moveTag(ctx context.Context, i image, name tagName, tag string) (changed bool, _ error) {
+func (s store) moveTag(ctx context.Context, i image, name tagName, tag string, isApplied bool) (changed bool, _ error) {
 	if !name.isCertain {
 		return false, nil
 	}
@@ -89,6 +93,10 @@ func (s store) moveTag(ctx context.Context, i image, name tagName, tag string) (
 	case name.isAlias && now.id == "": // it may have been removed since it was listed
 		return false, err
 	case err == nil && now.id == i.id:
+		return false, nil
+	case isApplied && err != nil:
+		return false, err
+	case isApplied && now.id != "" && !s.engine.wasPulled(ctx, now):
 		return false, nil
 	}
 	return true, s.engine.tag(ctx, i, name.repository, tag)

@@ -42,6 +42,7 @@ type host struct {
 	orders  p2pengineapi.Orders
 	report  p2pengineapi.Report
 	images  map[string]oci.Image // the engine's images, keyed by name
+	built   oci.Image            // the only image that did not come from a pull
 	pullErr error
 	nodeErr error
 	pulls   int // number of pulls started
@@ -171,6 +172,11 @@ func (h *host) inspect(ctx context.Context, name string) (found image, _ error) 
 }
 
 func (*host) findPulled(context.Context, setup, oci.Image) (image, error) { return image{}, nil }
+
+func (h *host) wasPulled(_ context.Context, i image) (isPulled bool) {
+	h.locked(func() { isPulled = i.digest != h.built.Digest })
+	return isPulled
+}
 
 func (h *host) tag(_ context.Context, i image, name, tag string) error {
 	h.locked(func() { h.images[name+":"+tag] = h.images[i.name] })

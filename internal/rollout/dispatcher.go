@@ -34,6 +34,7 @@ type Dispatcher struct {
 	*env
 	follower *follower
 	warmer   *Warmer
+	applied  *appliedPins
 	grantKey []byte
 	changed  *signal // shared with the Warmer; also broadcasts when the report or orders may have changed
 
@@ -79,6 +80,7 @@ func (d *Dispatcher) isPulling(image oci.Image) bool {
 // EngineOrders stores a report from p2pengine and returns the current orders. It implements a long poll: if the orders'
 // version equals r.Version, it waits up to p2pengineapi.MaxWait for them to change.
 func (d *Dispatcher) EngineOrders(ctx context.Context, r p2pengineapi.Report) (orders p2pengineapi.Orders) {
+	d.recordApplied(r)
 	d.setReport(r)
 	d.changed.await(ctx, p2pengineapi.MaxWait, func() bool {
 		orders = d.orders()
@@ -166,6 +168,7 @@ func (d *Dispatcher) orders() p2pengineapi.Orders {
 		}
 		orders.Images = append(orders.Images, order)
 	}
+	d.markApplied(orders.Images)
 
 	// Include the plan hash in the version. Repeating a warm-up job then changes the version, which makes p2pengine
 	// check that the image is still present.
@@ -244,8 +247,8 @@ func (d *Dispatcher) awaitEngineTags(ctx context.Context, images []oci.Image) er
 
 		reason := "p2pengine will update the tag once the engine has the image"
 		if name := outdatedName(r, image); name != "" && state.Present && isCurrent {
-			reason = fmt.Sprintf("p2pengine does not move %.400q, which may belong to another farm; "+
-				"pull or remove that tag", name)
+			reason = fmt.Sprintf("p2pengine does not move %.400q, which was set on the host or may belong to "+
+				"another farm; pull or remove that tag", name)
 		}
 		errs = append(errs, fmt.Errorf("the tag %s has not been updated in the container engine: %s",
 			image.ByTag(), cmp.Or(r.Error, state.Error, reason)))

@@ -53,6 +53,7 @@ func New(cfg Config, pins *Pins, deps Deps, log *slog.Logger) *Service {
 		env:      e,
 		follower: f,
 		warmer:   s.Warmer,
+		applied:  &appliedPins{store: e.deps.Store, log: e.log},
 		grantKey: []byte(rand.Text()),
 		changed:  s.Warmer.changed,
 	}

@@ -14,7 +14,8 @@ import (
 // pinExpiryNotice is how far in advance the operator is notified that a pin will expire.
 const pinExpiryNotice = 24 * time.Hour
 
-// checkEngine adds a warning for the most serious problem with the node's container engine, if there is one.
+// checkEngine adds a warning for the most serious problem with the node's container engine, if there is one. It
+// always reports tags that differ from their pins, because p2pengine does not correct all of them.
 //
 // Only four problems mark the farm as degraded: a broken proxy, an overridden block or redirect, an engine that
 // bypasses the node while a tag is pinned, and outdated certificate settings. A stale digest for a pinned tag is only a
@@ -40,12 +41,14 @@ func (s *assessment) checkEngine(n *adminapi.NodeStatus) {
 	case e.MountError != "":
 		s.notify(adminapi.WarnEngine, n.ID,
 			"p2pengine cannot mount unpacked layers, so fast start has no effect: "+e.MountError)
-	case len(e.MismatchedPins) > 0:
-		s.notify(adminapi.WarnTag, n.ID,
-			"the engine's local tag has a different digest from the pinned image "+summarizeList(e.MismatchedPins))
 	case e.NoTagList:
 		s.notify(adminapi.WarnEngine, n.ID,
 			"p2pengine cannot list the engine's images, so some tags may not follow their pins")
+	}
+
+	if len(e.MismatchedPins) > 0 {
+		s.notify(adminapi.WarnTag, n.ID,
+			"the engine's local tag has a different digest from the pinned image "+summarizeList(e.MismatchedPins))
 	}
 }
 

@@ -66,6 +66,14 @@ type Order struct {
 	Bytes int64 `json:"bytes,omitempty"`
 	// Tags lists the tags to apply to the image as soon as the engine has it. They belong to the image's repository.
 	Tags []string `json:"tags,omitempty"`
+	// Applied lists the Tags that p2pengine has already applied for the current deployment, according to its reports.
+	// It moves these tags again only if they are missing or were replaced by a pull, so that it keeps local builds.
+	Applied []string `json:"applied,omitempty"`
+}
+
+// Pin returns the name of o's image with the given tag and the digest.
+func (o Order) Pin(tag string) oci.Image {
+	return oci.Image{Repository: o.Image.Repository, Tag: tag, Digest: o.Image.Digest}
 }
 
 // A Report describes the engine's images and running containers.
