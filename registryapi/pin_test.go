@@ -35,6 +35,10 @@ func (*oneShotPin) CheckBlocked(oci.Repository, oci.Digest) error         { retu
 func (*oneShotPin) AwaitPlan(context.Context)                             {}
 func (*oneShotPin) HasImports(context.Context, oci.Repository, bool) bool { return false }
 
+func (*oneShotPin) IsPinnedAsPublic(context.Context, oci.Repository, oci.Digest) (bool, error) {
+	return false, nil
+}
+
 // singleNode implements mirror.Owners for a farm with one node.
 type singleNode struct{}
 
