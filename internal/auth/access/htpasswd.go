@@ -59,6 +59,8 @@ func checkUser(user, hash string) error {
 			user)
 	case err != nil:
 		return fmt.Errorf("user %q: %w", user, err)
+	case strings.Contains(hash, "\r"):
+		return fmt.Errorf("user %q: the line ends with a carriage return alone: save the file with LF or CRLF", user)
 	case cost > maxCost:
 		return fmt.Errorf("user %q: bcrypt cost %d would make logins too slow: the maximum is %d",
 			user, cost, maxCost)

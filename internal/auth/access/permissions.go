@@ -23,7 +23,8 @@ type permissions struct {
 // DefaultPermissions is the access rules document for a farm that has users but no rules yet.
 const DefaultPermissions = defaultComment + "\nrules: []\n"
 
-const defaultComment = `# Without rules, every user can pull, push and delete images, and anonymous clients have no access.
+const defaultComment = `# Without rules, every user can pull, push and delete images.
+# Anonymous clients then have no access.
 # With rules, only the rules grant access. Rules that grant only deploy do not count.`
 
 // DisplayPermissions returns a stored document as operators should see it. Some stored documents contain a generated
@@ -89,8 +90,11 @@ func CheckNewPermissions(prefix string, document []byte) error {
 	}
 
 	for i, rule := range plain.Rules {
-		if who, isScalar := rule["who"].(string); isScalar && strings.Contains(who, ",") {
+		switch who, _ := rule["who"].(string); { // a name in brackets is always a user's name
+		case strings.Contains(who, ","):
 			return fmt.Errorf("rule %d: put a list of users in brackets, as in who: [%s]", i+1, who)
+		case who != WhoAnonymous && strings.EqualFold(who, WhoAnonymous):
+			return fmt.Errorf("rule %d: write who: anonymous for any client, or who: [%s] for a user", i+1, who)
 		}
 	}
 	return CheckPermissions(prefix, document)

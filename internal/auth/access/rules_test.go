@@ -25,7 +25,8 @@ func TestGrantCarriesDefault(t *testing.T) {
 		{"anonymous with rules", teamRule, "", 0},
 	} {
 		t.Run(c.name, func(t *testing.T) {
-			sent, err := newFarm(t, c.document, htpasswd(t, "alice", "a")).authority().Grant(t.Context(), "n", c.credential)
+			f := newFarm(t, c.document, htpasswd(t, "alice", "a"))
+			sent, err := f.authority().Grant(t.Context(), "n", c.credential)
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -102,5 +103,19 @@ func TestDisplayPermissionsCorrectsOutdatedComment(t *testing.T) {
 	const stored = "# Anyone can pull images. Logged-in users can also push and delete them.\nrules: []\n"
 	if got := string(access.DisplayPermissions([]byte(stored))); got != access.DefaultPermissions {
 		t.Errorf("DisplayPermissions() = %q; want %q", got, access.DefaultPermissions)
+	}
+}
+
+func TestCheckNewPermissionsRejectsCapitalizedAnonymous(t *testing.T) {
+	err := access.CheckNewPermissions("farm.internal", []byte(`rules: [{match: "*", who: Anonymous, allow: read}]`))
+	if err == nil || !strings.Contains(err.Error(), "write who: anonymous") {
+		t.Errorf("CheckNewPermissions() = %v; want an error that gives the correct spelling", err)
+	}
+}
+
+func TestParseHtpasswdRejectsCRLineEndings(t *testing.T) {
+	text := strings.ReplaceAll(htpasswd(t, "alice", "a")+htpasswd(t, "bob", "b"), "\n", "\r")
+	if _, err := access.ParseHtpasswd([]byte(text)); err == nil || !strings.Contains(err.Error(), "carriage return") {
+		t.Errorf("ParseHtpasswd(%q) = %v; want an error about the line endings", text, err)
 	}
 }
