@@ -60,8 +60,8 @@ func (c Images) IsPublic(ctx context.Context, repo oci.Repository, d oci.Digest)
 }
 
 // ConfirmPublic reports whether the upstream supplies the image's manifest without credentials. A node that has egress
-// asks the upstream itself, because a compromised server could have forged the cached entry. ConfirmPublic returns false
-// for a manifest that is not cached, and during an outage.
+// asks the upstream itself, because a compromised server could have forged the cached entry. ConfirmPublic returns
+// false for a manifest that is not cached, and during an outage.
 func (c Images) ConfirmPublic(ctx context.Context, image oci.Image) bool {
 	k := digestKey(image.Repository, image.Digest)
 	client, err := c.m.upstreams.client(k.repo)

@@ -154,7 +154,8 @@ func (l *leader) decideImage(v catalog.View, q change, image oci.Image) ([]catal
 	}
 
 	put := catalog.PutPin{Name: name, Digest: image.Digest, Until: q.expiry()}
-	actions := slices.Concat([]catalog.Action{updatePinRecord(v, image, q), put}, unmarkHold(v, image), recordPin(v, image, q))
+	record := updatePinRecord(v, image, q)
+	actions := slices.Concat([]catalog.Action{record, put}, unmarkHold(v, image), recordPin(v, image, q))
 	if pinned && old.Digest != image.Digest {
 		actions = append(actions, deleteWarmupJobs(v, image.At(old.Digest))...)
 	}

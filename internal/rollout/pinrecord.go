@@ -19,7 +19,7 @@ type pinRecord struct {
 	// Public lists the digests that the upstream supplied without credentials when the tag was pinned to them, newest
 	// first. Earlier digests remain listed, because a rollback may return to one that the upstream has deleted.
 	Public []oci.Digest `json:"public,omitempty"`
-	// RolledBack lists the digests that rollbacks have left and that the tag has not been pinned to since, newest first.
+	// RolledBack lists the digests that rollbacks have left, newest first. Pinning one of them removes it.
 	RolledBack []oci.Digest `json:"rolled_back,omitempty"`
 }
 

@@ -324,7 +324,8 @@ func TestAnsibleManagesFarmFromInstallToRemoval(t *testing.T) {
 			control.mustRejectTokens(t, install, "revoked-tokens")
 		}},
 		{"token check tolerates dead server", func(t *testing.T) {
-			control.write(t, "dead.yml", "pullonce_servers: {hosts: {dead: {ansible_host: 127.0.0.1, ansible_port: 1}}}")
+			control.write(t, "dead.yml",
+				"pullonce_servers: {hosts: {dead: {ansible_host: 127.0.0.1, ansible_port: 1}}}")
 			control.run(t, upgrade+" -i dead.yml --check --limit "+c.Addr().String())
 		}},
 		{"rolling upgrade", func(t *testing.T) {

@@ -377,7 +377,8 @@ func TestRestoreOlderBackupAfterTokenRotation(t *testing.T) {
 		testfarm.RunImageCommand(t, f, imageapi.SetKeep, repo.Name+":v12", imageapi.Request{})
 		signature := testfarm.ManifestOf(t, oci.MediaTypeOCIIndex, map[string]any{"manifests": []any{}})
 		testfarm.HostedAt(t, f.Nodes[0], "team/signatures").Want(http.StatusCreated, http.MethodPut,
-			"/manifests/"+signature.Digest.String(), bytes.NewReader(signature.Raw), "Content-Type", signature.MediaType)
+			"/manifests/"+signature.Digest.String(), bytes.NewReader(signature.Raw),
+			"Content-Type", signature.MediaType)
 		testfarm.SetUser(t, f, f.Nodes[0], "alice", "a")
 
 		f.RotateTokens()

@@ -174,7 +174,8 @@ func TestEngineMisconfigurationIsReported(t *testing.T) {
 		if r.Started || !advisesP2pengine(r.Hosts, unconfigured) {
 			t.Errorf("warm = %+v; want a failure that identifies the agent without p2pengine", r)
 		}
-		if len(r.Hosts) != 2 || slices.ContainsFunc(r.Hosts, func(h imageapi.Host) bool { return h.ID == server.ID() }) {
+		isServer := func(h imageapi.Host) bool { return h.ID == server.ID() }
+		if len(r.Hosts) != 2 || slices.ContainsFunc(r.Hosts, isServer) {
 			t.Errorf("hosts of the warm-up = %+v; want all but the server without an engine", r.Hosts)
 		}
 
