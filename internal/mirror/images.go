@@ -59,23 +59,20 @@ func (c Images) IsPublic(ctx context.Context, repo oci.Repository, d oci.Digest)
 	return c.m.backendFor(ctx, digestKey(repo, d)).isPublic(ctx)
 }
 
-// ConfirmPublic reports whether the upstream supplies the image's manifest without credentials. A node that has egress
-// asks the upstream itself, because a compromised server could have forged the cached entry. ConfirmPublic returns
-// false for a manifest that is not cached, and during an outage.
+// ConfirmPublic reports whether the upstream supplies the image's manifest without credentials. It asks the upstream
+// itself, because a compromised server could have forged the cached entry. It therefore returns false during an outage
+// and on a node without egress, as well as for a manifest that is not cached.
 func (c Images) ConfirmPublic(ctx context.Context, image oci.Image) bool {
 	k := digestKey(image.Repository, image.Digest)
 	client, err := c.m.upstreams.client(k.repo)
-	if err != nil || !c.m.upstreams.wasPublic(k) {
+	if err != nil || !c.m.names.hasEgress || !c.m.upstreams.wasPublic(k) {
 		return false
-	}
-	if !c.m.names.hasEgress {
-		return true
 	}
 
 	ctx, cancel := context.WithTimeout(ctx, timing.DirectRequestWait)
 	defer cancel()
 	_, err = probe(ctx, client.As(upstream.Anonymous()), k)
-	return err == nil
+	return err == nil || (isRateLimited(err) && client.IsPublic(ctx, k.repo.Path))
 }
 
 // WasOpen reports whether an upstream manifest is readable by all clients, according to the latest entry on this node

@@ -136,6 +136,21 @@ func TestPinnedImageSurvivesTokenRotation(t *testing.T) {
 	inRotationFarm(t, "outage, with credentials", outage, testfarm.MirrorCredentials)
 }
 
+// A pin records a public image as public even if the upstream rate-limits anonymous requests.
+func TestRateLimitedPinSurvivesTokenRotation(t *testing.T) {
+	inRotationFarm(t, "deleted", func(m mirrorFarm) {
+		m.Hub.SetPublic(testfarm.SecretRepo)
+		limit := m.Hub.MustFault(
+			hub.Fault{Kind: hub.Manifest, Anonymous: true, Do: hub.Status, Status: http.StatusTooManyRequests})
+		m.pinImage()
+		testfarm.NoError(m.T, m.Hub.ClearFault(limit))
+
+		m.deleteAll()
+		m.rotate()
+		m.wantPull("1")
+	}, testfarm.MirrorCredentials)
+}
+
 // Until the catalog is restored, nodes do not know that the image is pinned, and so record the upstream's 412.
 func TestPinnedImageSurvivesPullBeforeRestore(t *testing.T) {
 	inRotationFarm(t, "forbidden", func(m mirrorFarm) {
@@ -204,6 +219,17 @@ func TestForgedLinksEndWithTokenRotation(t *testing.T) {
 	inRotationFarm(t, "pinned after the forgery", func(m mirrorFarm) {
 		image := m.pinImage()
 		m.forgePublic(image)
+		testfarm.RunImageCommand(m.T, m.Farm, imageapi.SetPin, pinnedTag, imageapi.Request{})
+		m.deleteAll()
+		m.rotate()
+		m.wantHidden(image)
+	}, testfarm.MirrorCredentials)
+
+	inRotationFarm(t, "pinned without egress after the forgery", func(m mirrorFarm) {
+		image := m.pinImage()
+		m.forgePublic(image)
+		m.whileStopped(m.Server, func() { m.Server.Config.Egress = node.EgressNo })
+		time.Sleep(time.Minute)
 		testfarm.RunImageCommand(m.T, m.Farm, imageapi.SetPin, pinnedTag, imageapi.Request{})
 		m.deleteAll()
 		m.rotate()
