@@ -73,6 +73,9 @@ func (o adminBackend) RestoreCatalog(ctx context.Context, opts adminapi.Restore)
 		Settings:  []catalog.Setting{hosted.CollectionPause()},
 		CheckUndo: o.n.checkUndo,
 	})
+	if undo, ok := errors.AsType[*adminapi.UndoError](err); ok && errors.Is(err, catalog.ErrQuorum) {
+		return adminapi.RestoreReport{}, fmt.Errorf("%w: %w", adminapi.ErrHasQuorum, undo)
+	}
 	if err != nil {
 		return adminapi.RestoreReport{}, o.adminError(err)
 	}

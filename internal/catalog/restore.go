@@ -65,31 +65,32 @@ func (c *Catalog) Restore(ctx context.Context, o RestoreOptions) (Restored, erro
 
 	replies := c.members.helloAll(ctx, c.serversToPoll(true))
 	replies[c.cfg.Node] = c.hello()
-	if name := c.unreachableHolder(); name != "" && !o.Force {
-		return Restored{}, fmt.Errorf("server %s %w", name, ErrHolderUnreachable)
-	}
-
-	replaced := slices.Collect(maps.Keys(c.missingCatalogs()))
-	for node, reply := range replies {
-		if reply.GetLeader() == node && reply.GetWritten() && !o.Force && c.hasQuorum(ctx, reply) {
-			return Restored{}, ErrQuorum
-		}
-		replaced = append(replaced, reply.GetCatalog())
-		replaced = append(replaced, reply.GetReplaced()...)
+	inUse := c.checkUnused(ctx, o, replies)
+	if inUse != nil && o.Backup == nil {
+		return Restored{}, inUse
 	}
 
 	from, err := c.contentFor(ctx, o, replies)
 	if err != nil {
-		return Restored{}, fmt.Errorf("restore catalog: %w", err)
+		return Restored{}, cmp.Or(inUse, fmt.Errorf("restore catalog: %w", err))
+	}
+
+	replaced := slices.Collect(maps.Keys(c.missingCatalogs()))
+	for _, reply := range replies {
+		replaced = append(replaced, reply.GetCatalog())
+		replaced = append(replaced, reply.GetReplaced()...)
 	}
 
 	for _, later := range c.laterVersions(ctx, o, from.Content, replies) {
 		if !o.Force && o.CheckUndo != nil {
 			if err := o.CheckUndo(from.Content, later); err != nil {
-				return Restored{}, err
+				return Restored{}, errors.Join(inUse, err) // list the changes before the operator resorts to Force
 			}
 		}
 		replaced = append(replaced, later.Replaced()...) // it may have been set aside, and so be missing from replies
+	}
+	if inUse != nil {
+		return Restored{}, inUse
 	}
 
 	if attachment := from.Content.Attachment(); len(attachment) > 0 && c.deps.RestoreAttachment != nil {
@@ -114,6 +115,24 @@ func (c *Catalog) Restore(ctx context.Context, o RestoreOptions) (Restored, erro
 
 	c.pollServers()
 	return from, nil
+}
+
+// checkUnused returns ErrHolderUnreachable or ErrQuorum if the current catalog may still be in use, unless o.Force is
+// set.
+func (c *Catalog) checkUnused(ctx context.Context, o RestoreOptions, replies map[string]*catalogpb.HelloReply) error {
+	if o.Force {
+		return nil
+	}
+	if name := c.unreachableHolder(); name != "" {
+		return fmt.Errorf("server %s %w", name, ErrHolderUnreachable)
+	}
+
+	for node, reply := range replies {
+		if reply.GetLeader() == node && reply.GetWritten() && c.hasQuorum(ctx, reply) {
+			return ErrQuorum
+		}
+	}
+	return nil
 }
 
 // laterVersions returns the servers' current catalog and the catalog that they have set aside, provided that each is

@@ -7,6 +7,7 @@ import (
 	"log/slog"
 	"net/http"
 	"regexp"
+	"strings"
 
 	"github.com/pullonce/pullonce/internal/admin/adminapi"
 	"github.com/pullonce/pullonce/internal/oci"
@@ -73,8 +74,12 @@ func toError(err error) *adminapi.Error {
 	if e, ok := errors.AsType[*adminapi.Error](err); ok {
 		return e
 	}
-	if undo, ok := errors.AsType[*adminapi.UndoError](err); ok { // its list must not be truncated
-		return badRequest("%v", undo)
+	if _, ok := errors.AsType[*adminapi.UndoError](err); ok { // its list must not be truncated
+		code := codeRefused
+		if errors.Is(err, adminapi.ErrHasQuorum) {
+			code = codeQuorum
+		}
+		return newError(http.StatusConflict, code, strings.ReplaceAll(err.Error(), "\n", "; "))
 	}
 
 	for _, known := range backendErrors {

@@ -381,13 +381,17 @@ func TestRestoreOlderBackupAfterTokenRotation(t *testing.T) {
 			"Content-Type", signature.MediaType)
 		testfarm.SetUser(t, f, f.Nodes[0], "alice", "a")
 
-		f.RotateTokens()
-		want := "changes to: access rules, block " + old.Digest.String() + ", keep rule farm.internal/team/app:v12, " +
-			"pin farm.internal/team/app:prod, user alice, tag farm.internal/team/app:v12, " +
-			"untagged images in farm.internal/team/signatures; omit the backup"
-		if err := restore(backup.Bytes()); err == nil || !strings.Contains(err.Error(), want) {
-			t.Errorf("RestoreCatalog(older backup) = %v; want an error containing %q", err, want)
+		wantList := func(when string) {
+			want := "changes to: access rules, block " + old.Digest.String() + ", " +
+				"keep rule farm.internal/team/app:v12, pin farm.internal/team/app:prod, user alice, " +
+				"tag farm.internal/team/app:v12, untagged images in farm.internal/team/signatures; omit the backup"
+			if err := restore(backup.Bytes()); err == nil || !strings.Contains(err.Error(), want) {
+				t.Errorf("RestoreCatalog(older backup) %s = %v; want an error containing %q", when, err, want)
+			}
 		}
+		wantList("over a working catalog")
+		f.RotateTokens()
+		wantList("after a token rotation")
 
 		testfarm.RestoreCatalog(t, f, adminapi.Restore{Backup: &backup, Force: true})
 		for _, n := range f.Nodes {
