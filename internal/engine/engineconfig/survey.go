@@ -23,7 +23,9 @@ const (
 func HasEngine(host fs.FS) bool {
 	v := surveyor{files: host}
 	isSetUp := slices.ContainsFunc(Engines(), func(e Engine) bool { return v.hasAny(e.recordPath()) })
-	return isSetUp || v.podmanOrCRIO() != "" || v.hasDockerd() || v.hasAny(dockerSocket, containerdSocket, k3sDir)
+	isInstalled := v.podmanOrCRIO() != "" || v.hasDockerd() ||
+		v.hasAny("/usr/bin/containerd", "/usr/local/bin/containerd")
+	return isSetUp || isInstalled || v.hasAny(dockerSocket, containerdSocket, k3sDir)
 }
 
 // A Survey describes which pulls a host's engines are set up to send to the node. Unlike [Engine.Routes], it is based

@@ -203,13 +203,14 @@ func TestWarmSkipsOnlyServersWithoutEngine(t *testing.T) {
 		host           fs.FS
 		inPod, skipped bool
 	}{
-		"no engine":      {host: fstest.MapFS{}, skipped: true},
-		"server pod":     {inPod: true, skipped: true},
-		"running Docker": {host: fstest.MapFS{"run/docker.sock": {}}},
-		"stopped Docker": {host: fstest.MapFS{"usr/bin/dockerd": {}}},
-		"Podman":         {host: fstest.MapFS{"usr/bin/podman": {}}},
-		"k3s":            {host: fstest.MapFS{"run/k3s/containerd/containerd.sock": {}}},
-		"hidden host":    {},
+		"no engine":          {host: fstest.MapFS{}, skipped: true},
+		"server pod":         {inPod: true, skipped: true},
+		"running Docker":     {host: fstest.MapFS{"run/docker.sock": {}}},
+		"stopped Docker":     {host: fstest.MapFS{"usr/bin/dockerd": {}}},
+		"stopped containerd": {host: fstest.MapFS{"usr/local/bin/containerd": {}}},
+		"Podman":             {host: fstest.MapFS{"usr/bin/podman": {}}},
+		"k3s":                {host: fstest.MapFS{"run/k3s/containerd/containerd.sock": {}}},
+		"hidden host":        {},
 	} {
 		t.Run(name, func(t *testing.T) {
 			testfarm.Test(t, func(t *testing.T) {
