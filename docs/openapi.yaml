@@ -1871,6 +1871,10 @@ components:
       type: object
     p2pengineapi.Order:
       properties:
+        applied:
+          items:
+            type: string
+          type: array
         bytes:
           type: integer
         grant:
