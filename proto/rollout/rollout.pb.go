@@ -11,12 +11,11 @@
 package rolloutpb
 
 import (
+	protoreflect "google.golang.org/protobuf/reflect/protoreflect"
+	protoimpl "google.golang.org/protobuf/runtime/protoimpl"
 	reflect "reflect"
 	sync "sync"
 	unsafe "unsafe"
-
-	protoreflect "google.golang.org/protobuf/reflect/protoreflect"
-	protoimpl "google.golang.org/protobuf/runtime/protoimpl"
 )
 
 const (
@@ -2284,49 +2283,46 @@ func file_proto_rollout_rollout_proto_rawDescGZIP() []byte {
 	return file_proto_rollout_rollout_proto_rawDescData
 }
 
-var (
-	file_proto_rollout_rollout_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
-	file_proto_rollout_rollout_proto_msgTypes  = make([]protoimpl.MessageInfo, 33)
-	file_proto_rollout_rollout_proto_goTypes   = []any{
-		HostReply_Step(0),            // 0: pullonce.rollout.HostReply.Step
-		ChangeRequest_Kind(0),        // 1: pullonce.rollout.ChangeRequest.Kind
-		SlotRequest_Action(0),        // 2: pullonce.rollout.SlotRequest.Action
-		(*Engine)(nil),               // 3: pullonce.rollout.Engine
-		(*HostRequest)(nil),          // 4: pullonce.rollout.HostRequest
-		(*HostReply)(nil),            // 5: pullonce.rollout.HostReply
-		(*SyncRequest)(nil),          // 6: pullonce.rollout.SyncRequest
-		(*SyncReply)(nil),            // 7: pullonce.rollout.SyncReply
-		(*ResolveRequest)(nil),       // 8: pullonce.rollout.ResolveRequest
-		(*ResolveReply)(nil),         // 9: pullonce.rollout.ResolveReply
-		(*LastKnownRequest)(nil),     // 10: pullonce.rollout.LastKnownRequest
-		(*LastKnownReply)(nil),       // 11: pullonce.rollout.LastKnownReply
-		(*ListRequest)(nil),          // 12: pullonce.rollout.ListRequest
-		(*ListedImage)(nil),          // 13: pullonce.rollout.ListedImage
-		(*ListStoredReply)(nil),      // 14: pullonce.rollout.ListStoredReply
-		(*ListHostedReply)(nil),      // 15: pullonce.rollout.ListHostedReply
-		(*WatchRequest)(nil),         // 16: pullonce.rollout.WatchRequest
-		(*WatchReply)(nil),           // 17: pullonce.rollout.WatchReply
-		(*RemoveCachedRequest)(nil),  // 18: pullonce.rollout.RemoveCachedRequest
-		(*RemoveCachedReply)(nil),    // 19: pullonce.rollout.RemoveCachedReply
-		(*Hosts)(nil),                // 20: pullonce.rollout.Hosts
-		(*Block)(nil),                // 21: pullonce.rollout.Block
-		(*ChangeRequest)(nil),        // 22: pullonce.rollout.ChangeRequest
-		(*ChangeReply)(nil),          // 23: pullonce.rollout.ChangeReply
-		(*RetainRequest)(nil),        // 24: pullonce.rollout.RetainRequest
-		(*RetainReply)(nil),          // 25: pullonce.rollout.RetainReply
-		(*SlotRequest)(nil),          // 26: pullonce.rollout.SlotRequest
-		(*SlotReply)(nil),            // 27: pullonce.rollout.SlotReply
-		(*RunningRequest)(nil),       // 28: pullonce.rollout.RunningRequest
-		(*RunningReply)(nil),         // 29: pullonce.rollout.RunningReply
-		nil,                          // 30: pullonce.rollout.Engine.TagsEntry
-		nil,                          // 31: pullonce.rollout.Engine.RunningEntry
-		(*ListHostedReply_Keep)(nil), // 32: pullonce.rollout.ListHostedReply.Keep
-		(*WatchReply_Layer)(nil),     // 33: pullonce.rollout.WatchReply.Layer
-		nil,                          // 34: pullonce.rollout.WatchReply.FromPeersEntry
-		(*RetainReply_Decision)(nil), // 35: pullonce.rollout.RetainReply.Decision
-	}
-)
-
+var file_proto_rollout_rollout_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
+var file_proto_rollout_rollout_proto_msgTypes = make([]protoimpl.MessageInfo, 33)
+var file_proto_rollout_rollout_proto_goTypes = []any{
+	(HostReply_Step)(0),          // 0: pullonce.rollout.HostReply.Step
+	(ChangeRequest_Kind)(0),      // 1: pullonce.rollout.ChangeRequest.Kind
+	(SlotRequest_Action)(0),      // 2: pullonce.rollout.SlotRequest.Action
+	(*Engine)(nil),               // 3: pullonce.rollout.Engine
+	(*HostRequest)(nil),          // 4: pullonce.rollout.HostRequest
+	(*HostReply)(nil),            // 5: pullonce.rollout.HostReply
+	(*SyncRequest)(nil),          // 6: pullonce.rollout.SyncRequest
+	(*SyncReply)(nil),            // 7: pullonce.rollout.SyncReply
+	(*ResolveRequest)(nil),       // 8: pullonce.rollout.ResolveRequest
+	(*ResolveReply)(nil),         // 9: pullonce.rollout.ResolveReply
+	(*LastKnownRequest)(nil),     // 10: pullonce.rollout.LastKnownRequest
+	(*LastKnownReply)(nil),       // 11: pullonce.rollout.LastKnownReply
+	(*ListRequest)(nil),          // 12: pullonce.rollout.ListRequest
+	(*ListedImage)(nil),          // 13: pullonce.rollout.ListedImage
+	(*ListStoredReply)(nil),      // 14: pullonce.rollout.ListStoredReply
+	(*ListHostedReply)(nil),      // 15: pullonce.rollout.ListHostedReply
+	(*WatchRequest)(nil),         // 16: pullonce.rollout.WatchRequest
+	(*WatchReply)(nil),           // 17: pullonce.rollout.WatchReply
+	(*RemoveCachedRequest)(nil),  // 18: pullonce.rollout.RemoveCachedRequest
+	(*RemoveCachedReply)(nil),    // 19: pullonce.rollout.RemoveCachedReply
+	(*Hosts)(nil),                // 20: pullonce.rollout.Hosts
+	(*Block)(nil),                // 21: pullonce.rollout.Block
+	(*ChangeRequest)(nil),        // 22: pullonce.rollout.ChangeRequest
+	(*ChangeReply)(nil),          // 23: pullonce.rollout.ChangeReply
+	(*RetainRequest)(nil),        // 24: pullonce.rollout.RetainRequest
+	(*RetainReply)(nil),          // 25: pullonce.rollout.RetainReply
+	(*SlotRequest)(nil),          // 26: pullonce.rollout.SlotRequest
+	(*SlotReply)(nil),            // 27: pullonce.rollout.SlotReply
+	(*RunningRequest)(nil),       // 28: pullonce.rollout.RunningRequest
+	(*RunningReply)(nil),         // 29: pullonce.rollout.RunningReply
+	nil,                          // 30: pullonce.rollout.Engine.TagsEntry
+	nil,                          // 31: pullonce.rollout.Engine.RunningEntry
+	(*ListHostedReply_Keep)(nil), // 32: pullonce.rollout.ListHostedReply.Keep
+	(*WatchReply_Layer)(nil),     // 33: pullonce.rollout.WatchReply.Layer
+	nil,                          // 34: pullonce.rollout.WatchReply.FromPeersEntry
+	(*RetainReply_Decision)(nil), // 35: pullonce.rollout.RetainReply.Decision
+}
 var file_proto_rollout_rollout_proto_depIdxs = []int32{
 	30, // 0: pullonce.rollout.Engine.tags:type_name -> pullonce.rollout.Engine.TagsEntry
 	31, // 1: pullonce.rollout.Engine.running:type_name -> pullonce.rollout.Engine.RunningEntry
