@@ -275,11 +275,14 @@ func (l *loader) checkHosted() {
 }
 
 // checkOmitsRegistry rejects a pattern that begins with the registry's name or address, which is not part of the path.
+// A name without a dot or port is allowed, because it may also be the first element of a path.
 func (l *loader) checkOmitsRegistry(key, registry string, match auth.Pattern) {
 	first, rest, _ := strings.Cut(match.String(), "/")
+	host, _, _ := strings.Cut(registry, ":")
+	isName := first == registry || oci.CanonicalUpstream(first) == host
+
 	switch {
-	case first == "": // the rule has no pattern
-	case first == registry:
+	case isName && strings.ContainsAny(first, ".:"):
 		l.reportf(key, "the pattern %s matches nothing: omit the registry's name, as in %q", match, cmp.Or(rest, "*"))
 	case strings.Contains(first, ":"):
 		l.reportf(key, "the pattern %s matches nothing: omit the registry's address", match)

@@ -1,7 +1,9 @@
 package config
 
 import (
+	"cmp"
 	"errors"
+	"net/netip"
 	"net/url"
 	"path"
 	"regexp"
@@ -77,11 +79,11 @@ func tagPattern(text string) (string, error) {
 func (l *loader) checkHostedRules() {
 	n := l.settings.Node
 	for _, rule := range n.Rollout.OnPush {
-		l.checkOmitsRegistry("hosted.on_push", n.Hosted.Prefix, rule.Match)
+		l.checkHostedPattern("hosted.on_push", rule.Match)
 	}
 
 	for i, rule := range n.Hosted.Retention {
-		l.checkOmitsRegistry("hosted.retention", n.Hosted.Prefix, rule.Match)
+		l.checkHostedPattern("hosted.retention", rule.Match)
 
 		j := slices.IndexFunc(n.Hosted.Retention[:i], func(earlier hosted.Rule) bool { return covers(earlier, rule) })
 		if j >= 0 {
@@ -89,6 +91,27 @@ func (l *loader) checkHostedRules() {
 				"put the more specific rule first", i+1, j+1)
 		}
 	}
+}
+
+// checkHostedPattern rejects a pattern that begins with the hosted prefix or with an address of the farm's registry.
+func (l *loader) checkHostedPattern(key string, match auth.Pattern) {
+	n := l.settings.Node
+	first, rest, _ := strings.Cut(match.String(), "/")
+	_, err := netip.ParseAddr(first)
+	isListed := strings.Contains(first, ".") && slices.Contains(n.Registry.Hosts, first)
+	isAddress := err == nil || first == "localhost" || isListed
+
+	if second, below, _ := strings.Cut(rest, "/"); second != "" && second == n.Hosted.Prefix {
+		isAddress = true // only an address can precede the prefix
+		rest = below
+	}
+
+	if isAddress {
+		l.reportf(key, "the pattern %s matches nothing: omit the registry's address, as in %q",
+			match, cmp.Or(rest, "*"))
+		return
+	}
+	l.checkOmitsRegistry(key, n.Hosted.Prefix, match)
 }
 
 var globClass = regexp.MustCompile(`\[.*?\]`)

@@ -58,11 +58,31 @@ func TestLoadRejectsRulesThatNeverApply(t *testing.T) {
 	})
 }
 
+func TestLoadRejectsAddressInPattern(t *testing.T) {
+	const want = `as in "team/*"`
+	const hosts = "registry.hosts: r.example\n"
+	wantRejected(t, map[string]string{
+		retention(`{match: r.example/farm.internal/team/*}`): want,
+		retention(`{match: 10.0.0.5/farm.internal/team/*}`):  want,
+		retention(`{match: localhost/farm.internal/team/*}`): want,
+		retention(`{match: 10.0.0.5/team/*}`):                want,
+		retention(`{match: localhost/team/*}`):               want,
+		hosts + retention(`{match: r.example/team/*}`):       want,
+
+		"hosted.on_push: [{match: r.example/farm.internal/team/*, warm: all}]": want,
+		"upstreams: {docker.io: {shared: index.docker.io/team/*}}":             want,
+		"upstreams: {'r.example:8443': {shared: r.example/team/*}}":            want,
+	})
+}
+
 func TestLoadAcceptsRulesThatCanApply(t *testing.T) {
 	for _, text := range []string{
 		tagRules("v1.*", "nightly.*", "nightly[.]*", "*-rc.*", "v*.*.*", "v?", "v*", "[^v]*", "*"),
 		tagRules("*9*", "v[0-9]", `v2\.*`, "[a-z,0-9]"),
 		retention(`{match: team}, {match: team/a}, {match: team/*}, {match: docker.io/a/*}, {match: "*"}`),
+		"registry.hosts: registry\n" + retention(`{match: registry/*}`),
+		"upstreams: {acme: {url: 'https://r.example', shared: acme/*}}",
+		"upstreams: {'acme:8443': {shared: acme/*}}",
 	} {
 		load(t, config.Sources{File: file(t, text)})
 	}
