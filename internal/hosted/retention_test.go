@@ -609,3 +609,35 @@ func TestRetentionRejectsMisspelledRule(t *testing.T) {
 		})
 	}
 }
+
+func TestRetentionRejectsRuleThatMissesUntagged(t *testing.T) {
+	for _, c := range []struct {
+		name, tags string
+		isRejected bool
+	}{
+		{"all images", "*", true},
+		{"only tags", "v*", false},
+	} {
+		t.Run(c.name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				keep := keepRule(c.tags, hosted.KeepAll, hosted.KeepAll)
+				keep.Match, _ = auth.ParsePattern("team")
+				r, f := newRegistry(t, keep, keepRule("*", hosted.KeepAll, 1))
+				p := &repository{t, r, f, pushBlob(t, r, "config"), map[string]oci.Descriptor{}}
+				p.push("a")
+				p.push("b")
+				time.Sleep(2 * time.Hour)
+
+				_, err := r.Retain(t.Context(), false)
+				if !c.isRejected {
+					p.must(err)
+					return
+				}
+				if !errors.Is(err, imageapi.ErrRefused) || !strings.Contains(err.Error(), "team/app@sha256:") {
+					t.Errorf("Retain() = %v; want ErrRefused with an untagged image", err)
+				}
+				p.checkManifests("a b")
+			})
+		})
+	}
+}

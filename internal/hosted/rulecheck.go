@@ -63,13 +63,18 @@ func (r *Registry) checkServersAgree() error {
 // regexpWildcard matches ".*", unless it follows a digit as in the glob v1.*.
 var regexpWildcard = regexp.MustCompile(`(\D)\.\*`)
 
-// missedBy returns a tag that retention rule i was probably meant to protect from a later rule. Its author may have
+// missedBy returns an image that retention rule i was probably meant to protect from a later rule. Its author may have
 // confused team with team/*, written a regular expression such as v.*, or used the wrong case. missedBy returns "" if
 // the rule matches any tag. A rule that is merely unused is not reported, or operators would learn to delete it.
 func (c Config) missedBy(i int, v catalog.View) (image string) {
 	rule := c.Retention[i]
 	base := strings.TrimSuffix(rule.Match.String(), "/*") + "/"
 	intendedTags := strings.ToLower(regexpWildcard.ReplaceAllString(rule.Tags, "$1*"))
+	isAtRisk := func(repository, tag string) bool {
+		isIntended, _ := path.Match(intendedTags, strings.ToLower(tag))
+		applied := c.ruleIndex(repository, tag)
+		return isIntended && applied > i && c.Retention[applied].mayKeepLess(rule)
+	}
 
 	for _, repository := range v.Repositories("", math.MaxInt) {
 		isNear := rule.Match.All || strings.HasPrefix(repository+"/", base)
@@ -80,19 +85,35 @@ func (c Config) missedBy(i int, v catalog.View) (image string) {
 			return ""
 		}
 
+		if image == "" && isAtRisk(repository, "") {
+			image = untaggedImage(newGraph(v, oci.Repository{Upstream: c.Prefix, Path: repository}))
+		}
+
 		for _, t := range v.Tags(repository, "", math.MaxInt) {
 			if rule.matches(repository, t.Name) {
 				return ""
 			}
-			if isIntended, _ := path.Match(intendedTags, strings.ToLower(t.Name)); !isIntended {
-				continue
-			}
-			if applied := c.ruleIndex(repository, t.Name); applied > i && c.Retention[applied].mayKeepLess(rule) {
+			if isAtRisk(repository, t.Name) {
 				image = repository + ":" + t.Name
 			}
 		}
 	}
 	return image
+}
+
+// untaggedImage returns the name of a top-level manifest that has no tag, or "" if there is none.
+func untaggedImage(g *graph) string {
+	isTagged := map[oci.Digest]bool{}
+	for _, t := range g.tags {
+		isTagged[t.Digest] = true
+	}
+
+	for _, m := range g.manifests {
+		if d := m.Descriptor.Digest; !isTagged[d] && !g.isPart[d] {
+			return g.repo.Path + "@" + d.String()
+		}
+	}
+	return ""
 }
 
 // mayKeepLess reports whether r can remove an image that other would keep.
