@@ -139,7 +139,7 @@ func (a *app) importArchive(ctx context.Context, file string, options imageapi.I
 		return err
 	}
 
-	return cmp.Or(a.print(r, importText(r)+a.hostWarnings(r.Failed)), degradedIf(len(r.Failed) > 0))
+	return cmp.Or(a.print(r, importText(r, options)+a.hostWarnings(r.Failed)), degradedIf(len(r.Failed) > 0))
 }
 
 // openArchive opens a file, or stdin for "-". If file is a directory, it streams the contents as a tar archive.
@@ -170,7 +170,10 @@ func openArchive(file string) (_ io.Reader, closeArchive func(), _ error) {
 	}, nil
 }
 
-func importText(r adminapi.ImageResult) string {
+func importText(r adminapi.ImageResult, options imageapi.Import) string {
+	if len(r.Images) == 0 && options.Repair {
+		return "the archive contains no complete image that the catalog lists\n"
+	}
 	if len(r.Images) == 0 {
 		return "the archive contains no images\n"
 	}

@@ -105,8 +105,10 @@ func (o *Operator) repair(ctx context.Context, options imageapi.Import, r io.Rea
 	if err != nil {
 		return out, err
 	}
-	if len(names) == 0 {
-		return out, fmt.Errorf("%w: the archive contains no complete image that the catalog lists: "+
+
+	// An old archive may contain only images that have been removed. The advice below would harm such a farm.
+	if len(names) == 0 && len(o.deps.Catalog.Local().Repositories("", 1)) == 0 {
+		return out, fmt.Errorf("%w: the catalog lists no images to repair: "+
 			"run p2pctl catalog restore first, or omit --repair", imageapi.ErrRefused)
 	}
 

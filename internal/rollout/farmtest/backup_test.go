@@ -73,6 +73,22 @@ func TestRepairFailsWithoutCatalog(t *testing.T) {
 	})
 }
 
+func TestRepairAcceptsArchiveOfRemovedImages(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.RolloutFarm(t, 1)
+		app := testfarm.HostedAt(t, f.Nodes[0], "team/app")
+		app.PushSmallImage(17026, "old")
+		archive, _ := testfarm.ExportFrom(t, f, imageapi.Export{Hosted: true})
+		testfarm.RunImageCommand(t, f, imageapi.Remove, app.Name+":old", imageapi.Request{})
+		app.PushSmallImage(17027, "new")
+
+		if got := testfarm.ImportInto(t, f, archive, imageapi.Import{Repair: true}).Images; len(got) != 0 {
+			t.Errorf("repaired %v; want no images", got)
+		}
+		app.Want(http.StatusNotFound, http.MethodHead, "/manifests/old", nil)
+	})
+}
+
 func TestBackupOfEmptyFarmCanBeImported(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.RolloutFarm(t, 1)
