@@ -7,6 +7,7 @@ import (
 	"io"
 	"math"
 	"slices"
+	"time"
 
 	"golang.org/x/sync/errgroup"
 
@@ -16,8 +17,12 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// parallelRepairs is how many restored blobs are copied to other servers concurrently.
-const parallelRepairs = 4
+const (
+	// parallelRepairs is how many restored blobs are copied to other servers concurrently.
+	parallelRepairs = 4
+	// confirmLossTimeout limits how long an unresponsive server can delay a pin.
+	confirmLossTimeout = 2 * time.Second
+)
 
 // storedContent returns the manifests and blobs that the farm stores for manifest d in the given repository.
 func storedContent(v catalog.View, repository string, d oci.Digest) (digests []oci.Digest) {
@@ -41,10 +46,42 @@ func (r *Registry) checkNotLost(ctx context.Context, image oci.Image) error {
 	for _, d := range storedContent(v, image.Repository.Path, image.Digest) {
 		// The content may have been restored since the last check, which Replicate would confirm.
 		if r.replicas.IsLost(d) && r.replicas.Replicate(ctx, d, "") != nil {
-			return fmt.Errorf("%w: %s is lost: no live server has %s", imageapi.ErrRefused, image.ByDigest(), d)
+			return lostError(image, d)
 		}
 	}
 	return nil
+}
+
+// CheckPinTarget returns imageapi.ErrRefused if pinning image would move a hosted tag to a lost image. Unlike Retag, it
+// requires every server to confirm the loss, so that an unavailable server cannot prevent a rollback. It must be called
+// on the catalog leader.
+func (r *Registry) CheckPinTarget(ctx context.Context, image oci.Image) error {
+	if !r.Hosts(image.Repository) {
+		return nil
+	}
+	v, err := r.catalog.Content(ctx)
+	if err != nil {
+		return err
+	}
+
+	pin, _ := v.Pin(image.ByTag().String())
+	tag, _ := v.Tag(image.Repository.Path, image.Tag)
+	if cmp.Or(pin.Digest, tag.Digest) == image.Digest {
+		return nil
+	}
+
+	ctx, cancel := context.WithTimeout(ctx, confirmLossTimeout)
+	defer cancel()
+	for _, d := range storedContent(v, image.Repository.Path, image.Digest) {
+		if r.replicas.ConfirmLoss(ctx, d) {
+			return lostError(image, d)
+		}
+	}
+	return nil
+}
+
+func lostError(image oci.Image, missing oci.Digest) error {
+	return fmt.Errorf("%w: %s is lost: no live server has %s", imageapi.ErrRefused, image.ByDigest(), missing)
 }
 
 // Repair restores lost content without changing the catalog. It calls read, which must pass each available file to

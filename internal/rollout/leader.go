@@ -76,6 +76,12 @@ func (l *leader) apply(ctx context.Context, q change) (removed []oci.Image, _ er
 		return nil, l.deps.Hosted.SetTags(ctx, q.Images, q.Node, q.Replace)
 	case q.Kind == changeRenew:
 		return nil, l.transactIfNeeded(ctx, func(v catalog.View) []catalog.Action { return renewals(v, q.Images) })
+	case q.Kind == changePin:
+		for _, image := range q.Images {
+			if err := l.deps.Hosted.CheckPinTarget(ctx, image); err != nil {
+				return nil, err
+			}
+		}
 	}
 
 	return nil, l.transact(ctx, func(v catalog.View) ([]catalog.Action, error) { return l.decide(v, q) })

@@ -278,3 +278,64 @@ func TestLostImageCannotBeTagged(t *testing.T) {
 		}
 	})
 }
+
+// pinImage pins the tag of app at image.
+func pinImage(n *testfarm.Node, app testfarm.HostedRepository, tag string, image testfarm.Document) error {
+	q := imageapi.Request{Images: []string{app.Name + ":" + tag + "@" + image.Digest.String()}}
+	_, err := n.Admin().RunImageCommand(app.T.Context(), imageapi.SetPin, q)
+	return err
+}
+
+func TestLostImageCannotBePinned(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		n := testfarm.Start(t, testfarm.Options{Servers: 1}).Nodes[0]
+		app := testfarm.HostedAt(t, n, "team/app")
+		lost := app.PushSmallImage(17003, "stable")
+		app.Put(lost, "current")
+		app.Put(lost, "pinned")
+		intact := app.PushSmallImage(17004, "stable")
+		testfarm.NoError(t, pinImage(n, app, "pinned", intact))
+
+		n.Stop()
+		testfarm.NoError(t, os.Remove(testfarm.BlobFile(n, testfarm.Sum256(testfarm.RandomBytes(17003, 700)))))
+		n.Start()
+		time.Sleep(time.Minute)
+
+		for _, tag := range []string{"stable", "pinned"} {
+			if err := pinImage(n, app, tag, lost); err == nil || !strings.Contains(err.Error(), "is lost") {
+				t.Errorf("pin of %s = %v; want an error about the lost image", tag, err)
+			}
+			if got := app.Resolved(tag); got != intact.Digest.String() {
+				t.Errorf("%s resolves to %s; want %s", tag, got, intact.Digest)
+			}
+		}
+
+		testfarm.NoError(t, pinImage(n, app, "current", lost)) // the tag's digest does not change
+	})
+}
+
+// A server that is unavailable may still have the image, so it must not prevent a rollback.
+func TestLostImageCanBePinnedDuringOutage(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.Start(t, testfarm.Options{Servers: 3, Change: func(_ int, c *node.Config) {
+			c.Replicas.Copies = 3
+		}})
+		n, holder := f.Nodes[0], f.Nodes[2]
+		app := testfarm.HostedAt(t, n, "team/app")
+		previous := app.PushSmallImage(17005, "stable")
+		app.PushSmallImage(17006, "stable")
+		time.Sleep(10 * time.Second)
+
+		f.CutPower(f.Nodes...)
+		for _, other := range f.Others(holder) {
+			testfarm.NoError(t, os.Remove(testfarm.BlobFile(other, testfarm.Sum256(testfarm.RandomBytes(17005, 700)))))
+			other.Start()
+		}
+		time.Sleep(time.Minute)
+		if lost := testfarm.HostedOf(t, n).Lost; lost != 1 {
+			t.Fatalf("%d blobs are on no live server; want 1", lost)
+		}
+
+		testfarm.NoError(t, pinImage(n, app, "stable", previous))
+	})
+}
