@@ -74,11 +74,17 @@ func TestPurgeKeepsPushedImagesUnlessDrained(t *testing.T) {
 	postrm, err := os.ReadFile(filepath.Join(root, "packaging/scripts/postrm"))
 	check(t, err)
 	t.Setenv("POSTRM", relativePaths(string(postrm)))
-	const setUp = `mkdir -p var/lib/p2pd data etc/p2pd; touch etc/p2pd/token
+	const setUp = `mkdir -p var/lib/p2pd data etc/p2pd etc/systemd/system/p2pd.service.d; touch etc/p2pd/token
 trap 'set -- purge; eval "$POSTRM"; find var etc -name p2pd -printf "kept %p\n"' EXIT
 `
 	const pushed = `echo '{"size":1,"hosted":true}' >`
 	const inDefaultDir = pushed + "var/lib/p2pd/a.meta;"
+	const elsewhere = pushed + "data/a.meta;"
+	const toConfig = " >etc/p2pd/p2pd.yaml"
+	const toUnit = " >etc/systemd/system/p2pd.service.d/override.conf"
+	example, err := os.ReadFile(filepath.Join(root, "packaging/p2pd.yaml"))
+	check(t, err)
+	t.Setenv("EXAMPLE", string(example))
 
 	for prepare, want := range map[string]bool{
 		"":           false,
@@ -88,6 +94,17 @@ trap 'set -- purge; eval "$POSTRM"; find var etc -name p2pd -printf "kept %p\n"'
 		inDefaultDir + "timeout() { :; }":                                     false,
 
 		pushed + `data/a.meta; echo 'data_dir: "data" # large disk' >etc/p2pd/p2pd.yaml`: true,
+
+		elsewhere + `printf '\357\273\277data_dir: data'` + toConfig:     true,
+		elsewhere + `echo 'data_dir: data' | iconv -t UTF-16` + toConfig: true,
+		elsewhere + `echo Environment=P2PD_DATA_DIR=data` + toUnit:       true,
+		elsewhere + `echo ExecStart=p2pd --data-dir data` + toUnit:       true,
+		elsewhere + `echo ExecStart=p2pd --config other.yaml` + toUnit:   true,
+		elsewhere + `echo EnvironmentFile=p2pd.env` + toUnit:             true,
+		elsewhere + `timeout() { :; }; echo 'data_dir: data'` + toConfig: false,
+		`printf %s "$EXAMPLE"` + toConfig:                                false,
+		`echo '#data_dir: data' | iconv -t UTF-16` + toConfig:            false,
+		`echo Environment=P2PD_CACHE_MIN_FREE=1MiB` + toUnit:             false,
 	} {
 		out, err := runPrerm(t, setUp+prepare)
 		check(t, err)
@@ -96,6 +113,24 @@ trap 'set -- purge; eval "$POSTRM"; find var etc -name p2pd -printf "kept %p\n"'
 				t.Errorf("purge after %q printed %q; want it to contain %q: %t", prepare, out, text, want)
 			}
 		}
+	}
+}
+
+// The printed command must not contain a configured path, which the shell could split into other paths.
+func TestPurgePrintsOnlyFixedPaths(t *testing.T) {
+	postrm, err := os.ReadFile(filepath.Join(root, "packaging/scripts/postrm"))
+	check(t, err)
+
+	const setUp = `mkdir -p 'srv/a b' etc/p2pd; echo '{"hosted":true}' >'srv/a b/a.meta'
+echo 'data_dir: srv/a b' >etc/p2pd/p2pd.yaml
+`
+	cmd := exec.Command("sh", "-c", setUp+relativePaths(string(postrm)), "postrm", "purge")
+	cmd.Dir = t.TempDir()
+	out, err := cmd.CombinedOutput()
+
+	const want = "run: rm -r var/lib/p2pd etc/p2pd\n"
+	if err != nil || !strings.Contains(string(out), want) {
+		t.Errorf("purge returned %v with output %q; want it to contain %q", err, out, want)
 	}
 }
 
