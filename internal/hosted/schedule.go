@@ -17,8 +17,10 @@ const maxScheduleDelay = 10 * time.Minute
 // run or lead for a whole interval.
 type schedule struct {
 	Since time.Time `json:"since"`
-	// Rules is the hash of the retention rules that were in effect at that time, or 0 if there were none.
+	// Rules is the hash of the retention rules in effect, or 0 if there are none or they are suspended.
 	Rules uint32 `json:"rules"`
+	// RulesSince is when Rules last changed.
+	RulesSince time.Time `json:"rules_since"`
 }
 
 // collectLoop runs Retain and Collect every Config.CollectInterval until ctx is done, logging any errors. It skips
@@ -41,11 +43,17 @@ func (r *Registry) collectLoop(ctx context.Context) {
 		}
 
 		status := r.catalog.Status()
-		if status.Leader != r.cfg.Node || r.CollectionPaused(ctx) || !r.advanceSchedule(ctx, earliest) {
+		if status.Leader != r.cfg.Node || r.CollectionPaused(ctx) {
+			continue
+		}
+		isDue, mayRetain := r.advanceSchedule(ctx, earliest)
+		if !isDue {
 			continue
 		}
 
-		r.retainOnSchedule(ctx)
+		if mayRetain {
+			r.retainOnSchedule(ctx)
+		}
 		c, err := r.collect(ctx, false, status.Catalog)
 		if err != nil {
 			r.log.Warn("garbage collection of hosted content did not complete", slog.Any("error", err))
@@ -57,29 +65,42 @@ func (r *Registry) collectLoop(ctx context.Context) {
 }
 
 // advanceSchedule reports whether a collection is due, and if so starts the next interval. No collection is due before
-// earliest. When other retention rules take effect, the interval restarts, so that the operator can test them first.
-func (r *Registry) advanceSchedule(ctx context.Context, earliest time.Time) (isDue bool) {
+// earliest. mayRetain is false for one interval after other retention rules take effect, so that the operator can test
+// them first.
+func (r *Registry) advanceSchedule(ctx context.Context, earliest time.Time) (isDue, mayRetain bool) {
+	now := time.Now().UTC()
+	hasElapsed := func(since time.Time) bool {
+		return now.Sub(since).Abs() >= r.cfg.CollectInterval // a clock may have been far ahead
+	}
+
 	v, err := r.catalog.Content(ctx)
 	if err != nil {
-		return false
+		return false, false
 	}
-
-	next := schedule{Since: time.Now().UTC()}
+	var rules uint32
 	if r.CheckRules(v) == nil {
-		next.Rules = r.cfg.RulesHash()
+		rules = r.cfg.RulesHash()
 	}
 
-	var last schedule
-	isCurrent := json.Unmarshal(v.Setting(state.CollectionKey), &last) == nil && last.Rules == next.Rules
-	hasElapsed := time.Since(last.Since).Abs() >= r.cfg.CollectInterval // a clock may have been far ahead
-	isDue = isCurrent && hasElapsed && !time.Now().Before(earliest)
-	if isCurrent && !isDue {
-		return false
+	var s schedule
+	isNew := json.Unmarshal(v.Setting(state.CollectionKey), &s) != nil
+	rulesChanged := isNew || s.Rules != rules
+	isDue = !isNew && hasElapsed(s.Since) && !now.Before(earliest)
+	if !rulesChanged && !isDue {
+		return false, false
 	}
 
-	raw, _ := json.Marshal(next) //nolint:errchkjson // it has only a number and the present time
+	if isNew || isDue {
+		s.Since = now
+	}
+	if rulesChanged {
+		s.Rules = rules
+		s.RulesSince = now
+	}
+
+	raw, _ := json.Marshal(s) //nolint:errchkjson // it has only a number and valid times
 	_, err = r.apply(ctx, catalog.SetSetting{Key: state.CollectionKey, Value: raw})
-	return isDue && err == nil
+	return isDue && err == nil, hasElapsed(s.RulesSince)
 }
 
 const (

@@ -2,12 +2,14 @@ package farmtest
 
 import (
 	"net/http"
+	"os"
 	"strings"
 	"testing"
 	"time"
 
 	"github.com/pullonce/pullonce/internal/auth"
 	hostedpkg "github.com/pullonce/pullonce/internal/hosted"
+	"github.com/pullonce/pullonce/internal/imageapi"
 	"github.com/pullonce/pullonce/node"
 	"github.com/pullonce/pullonce/test/testfarm"
 )
@@ -21,6 +23,14 @@ func keepNewestTag(_ int, c *node.Config) {
 	c.Hosted.CollectInterval = collectInterval
 	c.Hosted.Grace = 5 * time.Second
 	c.Replicas.Grace = c.Hosted.Grace
+}
+
+// misspellRule is like keepNewestTag, but first adds a rule that keeps everything in team instead of team/*.
+func misspellRule(i int, c *node.Config) {
+	keepNewestTag(i, c)
+	releases := hostedpkg.DefaultRule()
+	releases.Match, _ = auth.ParsePattern("team")
+	c.Hosted.Retention = append([]hostedpkg.Rule{releases}, c.Hosted.Retention...)
 }
 
 func TestScheduleSurvivesRestarts(t *testing.T) {
@@ -38,6 +48,32 @@ func TestScheduleSurvivesRestarts(t *testing.T) {
 			}
 		}
 		app.Want(http.StatusNotFound, http.MethodHead, "/manifests/old", nil)
+	})
+}
+
+// If retention is suspended repeatedly, the rules never apply, but the blobs of deleted images are still collected.
+func TestScheduleSurvivesSuspensions(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.Start(t, testfarm.Options{Servers: 1, Change: misspellRule})
+		n := f.Nodes[0]
+		app := testfarm.HostedAt(t, n, "team/app")
+		app.PushSmallImage(17016, "v1")
+		app.PushSmallImage(17017, "v2")
+		removed := app.PushSmallImage(17018, "removed")
+		testfarm.RunImageCommand(t, f, imageapi.Remove, app.Name+":removed", imageapi.Request{})
+
+		team := testfarm.HostedAt(t, n, "team")
+		for range 4 { // retention is suspended unless this repository exists
+			team.PushSmallImage(17019, "latest")
+			time.Sleep(collectInterval * 3 / 4)
+			testfarm.RunImageCommand(t, f, imageapi.Remove, team.Name+":latest", imageapi.Request{})
+			time.Sleep(collectInterval / 2)
+		}
+
+		if _, err := os.Stat(testfarm.BlobFile(n, removed.Digest)); err == nil {
+			t.Error("the removed image is still stored after five intervals; want it collected")
+		}
+		app.Want(http.StatusOK, http.MethodHead, "/manifests/v1", nil)
 	})
 }
 
@@ -87,12 +123,7 @@ func TestRetentionWaitsWhileServersDisagree(t *testing.T) {
 
 func TestRetentionAlarmReportsMisspelledRule(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
-		n := testfarm.Start(t, testfarm.Options{Servers: 1, Change: func(i int, c *node.Config) {
-			keepNewestTag(i, c)
-			releases := hostedpkg.DefaultRule()
-			releases.Match, _ = auth.ParsePattern("team")
-			c.Hosted.Retention = append([]hostedpkg.Rule{releases}, c.Hosted.Retention...)
-		}}).Nodes[0]
+		n := testfarm.Start(t, testfarm.Options{Servers: 1, Change: misspellRule}).Nodes[0]
 		app := testfarm.HostedAt(t, n, "team/app")
 		app.PushSmallImage(17014, "v1")
 		app.PushSmallImage(17015, "v2")
