@@ -55,10 +55,11 @@ func (m *Monitor) Collect(ch chan<- prometheus.Metric) {
 
 	for name, u := range s.Upstream.Upstreams {
 		labels := prometheus.Labels{"upstream": name}
-		gauge("p2pd_upstream_quota_pulls", "Pulls allowed per quota period; NaN until the upstream reports a quota.",
+		gauge("p2pd_upstream_quota_pulls",
+			"Pulls allowed per period by the quota with the fewest pulls left; NaN if none was reported for six hours.",
 			orNaN(u.RateLimit), labels)
 		gauge("p2pd_upstream_quota_remaining_pulls",
-			"Pulls remaining in the quota, as of the upstream's last response; NaN until it reports a quota.",
+			"Fewest pulls remaining for any of the farm's identities; NaN if no quota was reported for six hours.",
 			orNaN(u.RateRemaining), labels)
 	}
 
