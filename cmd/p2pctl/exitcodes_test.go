@@ -112,6 +112,16 @@ func TestRemoveRejectsWrongRepository(t *testing.T) {
 			}
 		}
 
+		// The platforms of an index are not listed as images of their own.
+		platform := d.publish(7, v1.Platform{OS: "linux", Architecture: "amd64"})
+		index, err := images.Index(platform, d.publish(8, v1.Platform{OS: "linux", Architecture: "arm64"}))
+		testfarm.NoError(t, errors.Join(err, index.AddTo(d.Hub, web, "multi")))
+		testfarm.NoError(t, testfarm.PullImage(t.Context(), d.Nodes[1], web, "multi"))
+		if err := remove("team/wbe", platform.Digest); !strings.Contains(fmt.Sprint(err), "another repository") {
+			t.Errorf("image rm team/wbe of a platform = %v; want an error about the repository", err)
+		}
+		testfarm.NoError(t, remove(web, platform.Digest))
+
 		// The digest is also in a second repository, whose copy only an agent has.
 		testfarm.NoError(t, d.v1.AddTo(d.Hub, "team/copy", "1"))
 		testfarm.NoError(t, testfarm.PullImage(t.Context(), d.Nodes[2], "team/copy", "1"))

@@ -326,8 +326,8 @@ func (o *Operator) checkRepository(ctx context.Context, p *imagePlan, image oci.
 		other := listed.Images[0].Name.Repository
 		return fmt.Errorf("%s: %w; %s has this digest", image, o.notFound(listed.Failed), other)
 	}
-	if isHosted, _ := o.deps.Hosted.Holds(ctx, image.Digest); isHosted { // a platform of an index is not listed
-		return fmt.Errorf("%s: %w; a hosted or imported image has this digest", image, oci.ErrNotFound)
+	if _, _, err := o.heldManifests(ctx)(image.Digest); err == nil { // a platform of an index is not listed
+		return fmt.Errorf("%s: %w; an index in another repository lists this digest", image, oci.ErrNotFound)
 	}
 	return nil
 }
