@@ -84,8 +84,8 @@ func (d *Dispatcher) deploymentsOf(orders []p2pengineapi.Order) deployments {
 	latest := map[oci.Image]time.Time{}
 	self := d.deps.Members.Self()
 	for _, w := range d.follower.latest().plan.WarmupJobs {
-		if image := w.Image.ByDigest(); w.Engine && w.Hosts.selects(self) && w.Since.After(latest[image]) {
-			latest[image] = w.Since
+		if image := w.Image.ByDigest(); w.Engine && w.Hosts.selects(self) && w.engineSince().After(latest[image]) {
+			latest[image] = w.engineSince()
 		}
 	}
 

@@ -227,6 +227,7 @@ func decideWarmupJob(v catalog.View, w warmupJob, extend bool) (catalog.Action, 
 	if exists && old.Engine && !w.Engine {
 		w.Engine = true
 		w.Parallel = old.Parallel
+		w.EngineSince = old.engineSince()
 	}
 
 	if exists && extend {

@@ -43,6 +43,9 @@ type warmupJob struct {
 	// means no limit.
 	Engine   bool `json:"engine,omitempty"`
 	Parallel int  `json:"parallel,omitempty"`
+	// EngineSince is set if the job has inherited Engine from an earlier job. It is the time of the request for the
+	// engines.
+	EngineSince time.Time `json:"engine_since,omitzero"`
 	// Kept indicates that the job belongs to a keep rule; see keepwarm.go.
 	Kept bool `json:"kept,omitempty"`
 	// Hold indicates that this entry is not a job, but the hold marker for Image's pin; see hold.go.
@@ -62,6 +65,14 @@ func (w warmupJob) key() string {
 	}
 	id := sha256.Sum256(fmt.Append(nil, w.Hosts.Text, w.Platforms))
 	return fmt.Sprintf("%s%s %x", state.WarmKeys, w.Image.ByDigest(), id[:8])
+}
+
+// engineSince returns when an operator last asked for the engines to be warmed by w.
+func (w warmupJob) engineSince() time.Time {
+	if w.EngineSince.IsZero() {
+		return w.Since
+	}
+	return w.EngineSince
 }
 
 func (w warmupJob) store(key string) catalog.Action {

@@ -56,6 +56,8 @@ func TestEngineTagIsAppliedOncePerDeployment(t *testing.T) {
 		engine.Set(second, p2pengineapi.ImageState{Present: true})
 		warm(second)
 		check("an unrelated job", true)
+		testfarm.RunImageCommand(t, f, imageapi.Warm, first.String(), imageapi.Request{TTLSeconds: testfarm.Hour})
+		check("a warm-up without the engines", true)
 		n.Stop()
 		n.Start()
 		f.Settle()
