@@ -50,9 +50,10 @@ func newUserPasswd(a *app) *cobra.Command {
 	return &cobra.Command{
 		Use:   "passwd NAME",
 		Short: "Change a user's password",
-		Long:  "p2pctl user passwd changes a user's password.\n\n" + passwordHelp,
-		Args:  cobra.ExactArgs(1),
-		RunE:  a.command(func(ctx context.Context, args []string) error { return a.setPassword(ctx, args[0], false) }),
+		Long: "p2pctl user passwd changes a user's password. Agents may accept the old password for pulls for\n" +
+			"up to two more minutes.\n\n" + passwordHelp,
+		Args: cobra.ExactArgs(1),
+		RunE: a.command(func(ctx context.Context, args []string) error { return a.setPassword(ctx, args[0], false) }),
 	}
 }
 
