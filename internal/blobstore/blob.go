@@ -63,8 +63,9 @@ func (b *Blob) ReadPiece(ctx context.Context, i int, buf []byte) (int, error) {
 		return 0, fmt.Errorf("read piece %d of %s: invalid index or buffer size (%d bytes)", i, b.Digest(), len(buf))
 	}
 
+	v := b.blobs.checker.verificationOf(b.entry)
 	if !b.Checked() {
-		if err := b.blobs.checker.verificationOf(b.entry).check(ctx, b.file, i); err != nil {
+		if err := v.check(ctx, b.file, i); err != nil {
 			return 0, fmt.Errorf("read piece %d of %s: %w", i, b.Digest(), err)
 		}
 	}
@@ -72,6 +73,13 @@ func (b *Blob) ReadPiece(ctx context.Context, i int, buf []byte) (int, error) {
 	if err := b.blobs.dir.ReadAt(b.file, buf[:n], off); err != nil {
 		b.blobs.checker.markUnverified(b.entry)
 		return 0, fmt.Errorf("read piece %d of %s: %w", i, b.Digest(), err)
+	}
+
+	// The receiver would reject a damaged piece too, but this node would then keep offering its damaged copy.
+	if !v.sums.matches(i, buf[:n]) {
+		if err := v.recheck(ctx, b.file, i); err != nil {
+			return 0, fmt.Errorf("read piece %d of %s: %w", i, b.Digest(), err)
+		}
 	}
 	return int(n), nil
 }

@@ -23,6 +23,9 @@ type pieceSums []atomic.Uint32
 // record stores the checksum of piece i, which is the concatenation of parts.
 func (s pieceSums) record(i int, parts ...[]byte) { s[i].Store(disk.Checksum(0, parts...)) }
 
+// matches reports whether data has the recorded checksum of piece i.
+func (s pieceSums) matches(i int, data []byte) bool { return s[i].Load() == disk.Checksum(0, data) }
+
 // recheck is like check, but also reads a verified piece, because it may have been damaged since. It hashes such a
 // piece only if the checksum is unknown or differs.
 func (v *verification) recheck(ctx context.Context, f *os.File, i int) error {

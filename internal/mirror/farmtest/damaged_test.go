@@ -151,3 +151,31 @@ func TestDamagedOnlyCopyOfPinRaisesAlarm(t *testing.T) {
 		}
 	})
 }
+
+// If every node's copy is damaged in the same piece, that piece comes from the upstream without a long wait (P2).
+func TestDamagedOnAllNodesIsRepairedPromptly(t *testing.T) {
+	for name, isPinned := range map[string]bool{"cached": false, "pinned": true} {
+		t.Run(name, func(t *testing.T) {
+			testfarm.Test(t, func(t *testing.T) {
+				f := testfarm.Start(t, testfarm.Options{Servers: 3, Agents: 1})
+				image := testfarm.PutImage(t, f, 1, testfarm.Web, "stable", damagedSize)
+				if isPinned {
+					testfarm.RunImageCommand(t, f, imageapi.SetPin, testfarm.WebStable, imageapi.Request{})
+				}
+				for _, n := range f.Nodes {
+					testfarm.NoError(t, testfarm.PullImage(t.Context(), n, testfarm.Web, "stable"))
+				}
+				time.Sleep(2 * time.Minute)
+				for _, n := range f.Nodes {
+					damage(t, n, oci.MustDigest(image.Layers[0].Digest.String()), 1000)
+				}
+
+				for _, n := range slices.Backward(f.Nodes) {
+					began := time.Now()
+					testfarm.NoError(t, testfarm.PullImageOnce(t.Context(), n, testfarm.Web, "stable"))
+					testfarm.WantWithin(t, "the pull on "+n.Name(), time.Since(began), 10*time.Second)
+				}
+			})
+		})
+	}
+}
