@@ -206,6 +206,31 @@ func TestVerifiedBlobSurvivesTransientReadError(t *testing.T) {
 	}
 }
 
+// Whatever the error is, the second failed read discards the piece, so that it can be repaired.
+func TestVerifiedBlobDiscardsUnreadablePiece(t *testing.T) {
+	data := blobstoretest.Data(3, 3*blobstoretest.PieceSize)
+	d := blobstoretest.Digest(data)
+
+	for _, errno := range []syscall.Errno{syscall.EIO, syscall.EBADMSG, syscall.ENXIO} {
+		t.Run(errno.Error(), func(t *testing.T) {
+			bad := &fault{err: errno, ops: "read"}
+			bad.disabled.Store(true)
+			s := openFaulty(t, bad, nil)
+			blobstoretest.Commit(t, s, data)
+
+			bad.disabled.Store(false)
+			if _, err := blobstoretest.Read(t, s, d); !errors.Is(err, errno) {
+				t.Errorf("first Read = %v; want %v", err, errno)
+			}
+
+			_, err := blobstoretest.Read(t, s, d)
+			if _, ok := errors.AsType[*oci.MismatchError](err); !ok {
+				t.Errorf("second Read = %v; want a MismatchError", err)
+			}
+		})
+	}
+}
+
 func TestPartialBlobDiscardsUnreadablePiece(t *testing.T) {
 	data := blobstoretest.Data(3, 3*blobstoretest.PieceSize)
 	l := blobstoretest.List(t, data)

@@ -232,7 +232,8 @@ func (v *verification) hashNext(f *os.File) error {
 // and returns an *oci.MismatchError.
 //
 // Two errors are returned unchanged, because they need not indicate corruption: os.ErrClosed, and an I/O error for a
-// verified piece. The latter may be temporary, and this could be the only copy of a pushed blob.
+// verified piece. The latter may be temporary, and this could be the only copy of a pushed blob. It marks the
+// blob as unverified, so that the piece is discarded if the next read fails too.
 func (v *verification) read(f *os.File, i int, verify func([]byte) error) error {
 	off, n := v.list.Bounds(i)
 	data, release := v.checker.buffers.get(n)
@@ -246,8 +247,11 @@ func (v *verification) read(f *os.File, i int, verify func([]byte) error) error 
 	}
 	release() // free the buffer first, because onCorrupt may need one
 
-	mayBeTemporary := cause != nil && !errors.Is(cause, io.EOF) && v.has(i)
-	if err == nil || errors.Is(err, os.ErrClosed) || mayBeTemporary {
+	if err == nil || errors.Is(err, os.ErrClosed) {
+		return err
+	}
+	if mayBeTemporary := cause != nil && !errors.Is(cause, io.EOF) && v.has(i); mayBeTemporary {
+		v.checker.markUnverified(v.entry)
 		return err
 	}
 
