@@ -56,7 +56,9 @@ func (b *storedBlob) Ready(context.Context, []Span) error { return nil }
 // WriteRange implements Blob. If it finds corrupt pieces, it fetches them again while the client waits, at most once
 // per response. It returns an *oci.MismatchError if it finds corruption again, or if corrupt data may already have been
 // sent.
-func (b *storedBlob) WriteRange(ctx context.Context, w io.Writer, off, n int64) error {
+func (b *storedBlob) WriteRange(ctx context.Context, w io.Writer, off, n int64) (err error) {
+	defer func() { b.m.reportFailure(ctx, b.repo, b.blob.Digest(), err) }()
+
 	sent, err := countWritten(w, func(w io.Writer) error { return b.reader.WriteRange(ctx, w, off, n) })
 	b.sent[transfer.FromDisk] += sent
 
@@ -68,9 +70,7 @@ func (b *storedBlob) WriteRange(ctx context.Context, w io.Writer, off, n int64) 
 		return err // corrupt data may have been sent, so the response must not complete
 	}
 
-	err = b.writeRepaired(ctx, w, off+sent, n-sent)
-	b.m.reportFailure(ctx, b.repo, b.blob.Digest(), err)
-	return err
+	return b.writeRepaired(ctx, w, off+sent, n-sent)
 }
 
 // writeRepaired repairs a corrupt blob and writes n bytes starting at off to w. It joins the blob's swarm to fetch only

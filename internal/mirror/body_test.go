@@ -51,7 +51,7 @@ func TestWriteRangeAbortsOnUnrepairableBlob(t *testing.T) {
 	// The timeout prevents a hang if WriteRange attempts a repair, which cannot complete without a farm.
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	defer cancel()
-	b := &storedBlob{m: &Mirror{}, blob: blob, reader: reader}
+	b := &storedBlob{m: &Mirror{policy: emptyPolicy{}}, blob: blob, reader: reader}
 	err = b.WriteRange(ctx, io.Discard, 0, b.Size())
 	if _, ok := errors.AsType[*oci.MismatchError](err); !ok {
 		t.Errorf("WriteRange(corrupt blob) = %v; want a MismatchError", err)

@@ -30,6 +30,7 @@ type Disk struct {
 	busyUntil time.Time
 	syncTime  time.Duration
 	readTime  time.Duration
+	readErr   error
 	free      int64 // set by SetFree; 0 means the default
 	isFull    bool
 	unsynced  map[string][]extent // keyed by file path
@@ -68,6 +69,13 @@ func (d *Disk) DelayReads(delay time.Duration) {
 	d.readTime = delay
 }
 
+// FailReads makes each ReadAt call fail with err. It does not affect sendfile.
+func (d *Disk) FailReads(err error) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	d.readErr = err
+}
+
 // Fill makes writes fail with ENOSPC.
 func (d *Disk) Fill() {
 	d.mu.Lock()
@@ -87,6 +95,7 @@ func (d *Disk) Repair() {
 	d.isFull = false
 	d.syncTime = 0
 	d.readTime = 0
+	d.readErr = nil
 }
 
 // AwaitThaw blocks while the disk is frozen.
@@ -136,8 +145,13 @@ func (d *Disk) SetFree(bytes int64) {
 func (d *Disk) ReadAt(f *os.File, data []byte, off int64) error {
 	d.mu.Lock()
 	delay := d.readTime
+	err := d.readErr
 	d.mu.Unlock()
+
 	time.Sleep(delay)
+	if err != nil {
+		return &os.PathError{Op: "read", Path: f.Name(), Err: err}
+	}
 	return d.Kernel.ReadAt(f, data, off)
 }
 

@@ -1,9 +1,11 @@
 package farmtest
 
 import (
+	"context"
 	"net/http"
 	"os"
 	"slices"
+	"syscall"
 	"testing"
 	"time"
 
@@ -178,4 +180,38 @@ func TestDamagedOnAllNodesIsRepairedPromptly(t *testing.T) {
 			})
 		})
 	}
+}
+
+// A read error also lets the engine fall back to the registry. A client that stops reading raises no alarm.
+func TestUnreadableLayerOfPinRaisesAlarm(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		const alarm = "may have pulled a different version"
+		f := testfarm.Start(t, testfarm.Options{Servers: 1})
+		n := f.Nodes[0]
+		layer := testfarm.PutImage(t, f, 1, testfarm.Web, "stable", damagedSize).Layers[0].Digest
+		path := testfarm.Web + "/blobs/" + layer.String()
+		testfarm.RunImageCommand(t, f, imageapi.SetPin, testfarm.WebStable, imageapi.Request{})
+		testfarm.NoError(t, testfarm.PullImage(t.Context(), n, testfarm.Web, "stable"))
+		time.Sleep(2 * time.Minute)
+
+		n.Disk.DelayReads(time.Second)
+		impatient, cancel := context.WithTimeout(t.Context(), 10*time.Second)
+		defer cancel()
+		if r := n.Request(impatient, http.MethodGet, path); r.Err == nil || r.Size == 0 {
+			t.Fatalf("GET = %d bytes, %v; want a timeout during the response", r.Size, r.Err)
+		}
+		time.Sleep(time.Minute)
+		if testfarm.HasAlarm(n, alarm) {
+			t.Errorf("alarms after a cancelled request = %q; want none about the pinned image", n.MustStatus().Alarms)
+		}
+
+		n.Disk.Repair()
+		n.Disk.FailReads(syscall.EIO)
+		if r := n.Request(t.Context(), http.MethodGet, path); r.Status == http.StatusOK && r.Err == nil {
+			t.Error("GET of the unreadable layer succeeded; want an error")
+		}
+		if !testfarm.HasAlarm(n, alarm) {
+			t.Errorf("alarms = %q; want one about the pinned image", n.MustStatus().Alarms)
+		}
+	})
 }
