@@ -110,9 +110,9 @@ type BlobRequest struct {
 	// LikelyPrivate indicates that the requesting node has seen the blob only in private manifests. It changes the
 	// order in which credentials are tried, and grants no access.
 	LikelyPrivate bool
-	// KnownPublic indicates that the requesting node has a public record of the blob, or a public manifest that lists
-	// it. The upstream can then confirm the blob with an old anonymous token.
-	KnownPublic bool
+	// ListedIn is a public manifest that lists the blob, or zero if the requesting node knows none. A server that can
+	// verify this claim downloads the blob with an old anonymous token.
+	ListedIn oci.Digest
 
 	serveOnly bool   // serve existing pieces to peers without fetching
 	node      string // requesting peer; "" for a local client
@@ -126,7 +126,7 @@ func (w BlobRequest) access() ingest.Access {
 		Token:         w.token,
 		Anonymous:     w.Anonymous,
 		LikelyPrivate: w.LikelyPrivate,
-		KnownPublic:   w.KnownPublic,
+		ListedIn:      w.ListedIn,
 	}
 }
 

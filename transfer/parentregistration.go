@@ -94,7 +94,7 @@ func (c *parentRegistration) open(ctx context.Context, without []string, token s
 		Refuted:       c.blocklist.refuted.Has(c.local.digest),
 		Token:         token,
 		LikelyPrivate: access.LikelyPrivate,
-		KnownPublic:   access.KnownPublic,
+		ListedIn:      access.ListedIn.String(),
 		RateLimited:   c.limited,
 		DownloadLimit: c.peers.Download.Rate(),
 		Delegated:     c.rootPath.isDelegate(c.parent.ID),

@@ -114,13 +114,14 @@ func (mgr *Manager) swarmFor(
 		mgr.blocklist.unable.Add(blobNode{d, q.GetNode().GetId()})
 	}
 
+	listedIn, _ := oci.ParseDigest(q.GetListedIn()) // an invalid hint is ignored
 	s, err = mgr.swarm(BlobRequest{
 		Repository:    repo,
 		Digest:        d,
 		Size:          max(0, q.GetSize()),
 		Prefetch:      q.GetAhead(),
 		LikelyPrivate: q.GetLikelyPrivate(),
-		KnownPublic:   q.GetKnownPublic(),
+		ListedIn:      listedIn,
 		node:          q.GetNode().GetId(),
 		token:         q.GetToken(),
 	})

@@ -34,10 +34,10 @@ func (t target) repository() oci.Repository { return t.repo }
 
 func (t target) want(size int64) transfer.BlobRequest {
 	return transfer.BlobRequest{
-		Repository:  t.repo,
-		Digest:      t.ref.Digest,
-		Size:        size,
-		KnownPublic: t.m.upstreams.isKnownPublic(t.cacheKey),
+		Repository: t.repo,
+		Digest:     t.ref.Digest,
+		Size:       size,
+		ListedIn:   t.m.upstreams.listings.listedIn(t.cacheKey),
 	}
 }
 

@@ -23,8 +23,9 @@ type requestAuth struct {
 
 	skipRejectionCache bool // a rejection does not mark the repository as private
 	likelyPrivate      bool // try a client's credentials first; see identities
-	knownPublic        bool // another node knows that the digest is public; see requestAnonymously
 	isUnrecorded       bool // the result will not be cached, so it cannot make content public
+
+	listedIn oci.Digest // a peer's unverified claim that this public manifest lists the digest; see requestAnonymously
 }
 
 // withoutCredentials is for lookups whose result any client may read. withCredentials is for lookups on behalf of a
@@ -37,14 +38,14 @@ var (
 // authOf returns the credentials that a server may use to answer q.
 func authOf(q tracker.Query) requestAuth {
 	if q.Anonymous {
-		return requestAuth{knownPublic: q.KnownPublic}
+		return requestAuth{listedIn: q.ListedIn}
 	}
 	return requestAuth{
 		credentials:   true,
 		remote:        true,
 		token:         q.Token,
 		likelyPrivate: q.LikelyPrivate && q.Kind == tracker.StatBlob,
-		knownPublic:   q.KnownPublic,
+		listedIn:      q.ListedIn,
 	}
 }
 
@@ -114,7 +115,7 @@ func (u *Upstreams) tryIdentities(
 		send := func(c *upstream.Client) (entry, error) { return request(who, c) }
 		var e entry
 		if who.anonymous {
-			e, err = u.requestAnonymously(k, r, client.As(who.Identity), sent, send)
+			e, err = u.requestAnonymously(ctx, k, r, client.As(who.Identity), sent, send)
 			anonymousErr = err
 		} else {
 			e, err = send(client.As(who.Identity))

@@ -271,7 +271,7 @@ func (n *resolver) queryOwner(
 	q := k.query()
 	q.Anonymous = !r.credentials
 	q.LikelyPrivate = r.likelyPrivate
-	q.KnownPublic = k.isRepoLink() && n.upstreams.isKnownPublic(k)
+	q.ListedIn = n.upstreams.listings.listedIn(k)
 	q.HedgeDelay = n.upstreams.Flow(k.repo).HedgeDelay
 	reply, err := n.owners.QueryOwner(ctx, k.ownerKey(), q, queryLocal)
 	if err != nil {

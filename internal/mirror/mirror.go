@@ -134,6 +134,7 @@ func New(cfg Config, deps Deps, log *slog.Logger) *Mirror {
 	m.reports = newPullReports(m.names)
 	m.prefetch = newPrefetcher(m.names, m.swarms)
 	deps.Upstreams.needsVerification = m.names.needsVerification
+	deps.Upstreams.learnListing = m.names.learnListing
 	return m
 }
 

@@ -2,6 +2,7 @@ package mirror
 
 import (
 	"bytes"
+	"context"
 	"sync"
 	"time"
 
@@ -21,12 +22,17 @@ const movedTagGrace = 3 * time.Second
 // An upstream honors a token until it expires, even if the repository has since become private and received a
 // confidential push. An old token can therefore confirm only content that is already known to be public (P6).
 func (u *Upstreams) requestAnonymously(
-	k cacheKey, r requestAuth, c *upstream.Client, sent time.Time, send func(*upstream.Client) (entry, error),
+	ctx context.Context, k cacheKey, r requestAuth, c *upstream.Client, sent time.Time,
+	send func(*upstream.Client) (entry, error),
 ) (entry, error) {
 	switch {
-	case r.isUnrecorded, k.isRepoLink() && (r.knownPublic || u.isKnownPublic(k)):
+	case r.isUnrecorded, k.isRepoLink() && u.isKnownPublic(k):
 		return send(c)
-	case k.isRepoLink(), !c.HasOldToken(k.repo.Path):
+	case !c.HasOldToken(k.repo.Path):
+		return send(c.WithNewToken())
+	case k.isRepoLink() && u.isListedIn(ctx, k, r.listedIn):
+		return send(c)
+	case k.isRepoLink():
 		return send(c.WithNewToken())
 	}
 
@@ -74,6 +80,45 @@ func (u *Upstreams) isKnownPublic(k cacheKey) bool {
 	return isListed || u.wasPublic(k)
 }
 
+// isListedIn verifies a peer's claim that manifest, which may be zero, is public and lists the manifest or blob k.
+func (u *Upstreams) isListedIn(ctx context.Context, k cacheKey, manifest oci.Digest) bool {
+	if manifest.IsZero() {
+		return false
+	}
+	u.learnListing(ctx, digestKey(k.repo, manifest))
+	return u.isKnownPublic(k)
+}
+
+// learnListing records the parts of the manifest k, if it is public and the farm has it. The manifest's content may
+// come from any node, because its digest is verified.
+func (n *resolver) learnListing(ctx context.Context, k cacheKey) {
+	_, _ = share(ctx, n.requests, "listing "+k.String(), func(ctx context.Context) (struct{}, error) {
+		if !n.isPublicInFarm(ctx, k) {
+			return struct{}{}, nil
+		}
+
+		waiting, cancel := context.WithTimeout(ctx, catalogWait)
+		defer cancel()
+		if body, ok := n.findManifest(waiting, k.ref.Digest, true); ok {
+			n.upstreams.listings.record(k.repo, entry{Digest: k.ref.Digest, Body: body})
+		}
+		return struct{}{}, nil
+	})
+}
+
+// isPublicInFarm reports whether this node or any server has a public repository link k. It never relies on an agent's
+// word (P12), and does not contact the upstream.
+func (n *resolver) isPublicInFarm(ctx context.Context, k cacheKey) bool {
+	if n.upstreams.wasPublic(k) {
+		return true
+	}
+
+	waiting, cancel := context.WithTimeout(ctx, catalogWait)
+	defer cancel()
+	e, ok := n.latest(waiting, k, withoutCredentials)
+	return ok && !e.Private
+}
+
 const (
 	// listingTTL is how long the parts of a public manifest are remembered. No token is used for longer.
 	listingTTL = time.Hour
@@ -86,14 +131,21 @@ const (
 // publicListings remembers the blobs and child manifests that public manifests list, so that a pull or warm-up job
 // that has its manifest does not depend on the token service again (P16).
 type publicListings struct {
-	manifests, parts *lru.Cache[cacheKey, struct{}]
+	manifests *lru.Cache[cacheKey, struct{}]
+	parts     *lru.Cache[cacheKey, oci.Digest] // the last manifest that listed each part
 }
 
 func newPublicListings() publicListings {
 	return publicListings{
 		manifests: lru.New[cacheKey, struct{}](maxRecentRepositories, relistAfter),
-		parts:     lru.New[cacheKey, struct{}](maxListedParts, listingTTL),
+		parts:     lru.New[cacheKey, oci.Digest](maxListedParts, listingTTL),
 	}
+}
+
+// listedIn returns the digest of a public manifest that lists the manifest or blob k, or zero if none is remembered.
+func (l publicListings) listedIn(k cacheKey) oci.Digest {
+	manifest, _ := l.parts.Get(k)
+	return manifest
 }
 
 // record remembers the parts of the manifest in e.Body, unless e is private.
@@ -109,10 +161,10 @@ func (l publicListings) record(repo oci.Repository, e entry) {
 	}
 
 	for _, blob := range manifest.Blobs() {
-		l.parts.Set(blobKey(repo, blob.Digest), struct{}{})
+		l.parts.Set(blobKey(repo, blob.Digest), e.Digest)
 	}
 	for _, child := range manifest.Manifests {
-		l.parts.Set(digestKey(repo, child.Digest), struct{}{})
+		l.parts.Set(digestKey(repo, child.Digest), e.Digest)
 	}
 	l.manifests.Set(k, struct{}{})
 }

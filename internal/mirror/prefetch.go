@@ -145,7 +145,7 @@ func (p *prefetcher) fetch(ctx context.Context, requested transfer.BlobRequest, 
 	want.Size = layer.Size
 	want.Prefetch = true
 	want.LikelyPrivate = p.served.isLikelyPrivate(want.Repository, want.Digest)
-	want.KnownPublic = p.names.upstreams.isKnownPublic(blobKey(want.Repository, want.Digest))
+	want.ListedIn = p.names.upstreams.listings.listedIn(blobKey(want.Repository, want.Digest))
 	if err := p.fetchLayer(ctx, want); err != nil {
 		p.log.Debug("cannot prefetch a layer", slog.String("digest", layer.Digest.String()), slog.Any("error", err))
 	}

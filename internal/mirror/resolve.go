@@ -43,7 +43,7 @@ func (m *Mirror) Document(ctx context.Context, q tracker.Query) (tracker.Respons
 	}
 
 	if q.Background && k.kind == tracker.StatBlob {
-		return m.skipped.resolve(ctx, k, q.KnownPublic)
+		return m.skipped.resolve(ctx, k, q.ListedIn)
 	}
 
 	r := authOf(q)

@@ -164,14 +164,14 @@ func (s *skippedLayers) queryOwner(ctx context.Context, k cacheKey) error {
 	q := k.query()
 	q.Anonymous = true
 	q.Background = true
-	q.KnownPublic = s.names.upstreams.isKnownPublic(k)
+	q.ListedIn = s.names.upstreams.listings.listedIn(k)
 
 	reply, err := s.names.owners.QueryOwner(ctx, k.ownerKey(), q,
 		func(ctx context.Context, _ search.Attempt) (tracker.Response, error) {
 			if !s.names.cfg.Server { // fail on an agent, whose cache would not help other nodes
 				return tracker.Response{}, oci.FarmError("no server is responding")
 			}
-			return s.resolve(ctx, k, q.KnownPublic)
+			return s.resolve(ctx, k, q.ListedIn)
 		})
 
 	if err == nil && reply.IsRemote && !reply.Digest.IsZero() {
@@ -182,8 +182,8 @@ func (s *skippedLayers) queryOwner(ctx context.Context, k cacheKey) error {
 
 // resolve is the server side of queryOwner. It returns an empty response if the link is unverified. All upstream errors
 // become oci.ErrNotFound, so that the request is not retried on another server.
-func (s *skippedLayers) resolve(ctx context.Context, k cacheKey, knownPublic bool) (tracker.Response, error) {
-	r := requestAuth{skipRejectionCache: true, knownPublic: knownPublic}
+func (s *skippedLayers) resolve(ctx context.Context, k cacheKey, listedIn oci.Digest) (tracker.Response, error) {
+	r := requestAuth{skipRejectionCache: true, listedIn: listedIn}
 	return share(ctx, s.names.requests, "skipped "+k.String(), func(ctx context.Context) (tracker.Response, error) {
 		if e, ok := s.names.readable(k, withoutCredentials); ok {
 			return e.forPeer(), nil

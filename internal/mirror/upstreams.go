@@ -32,6 +32,7 @@ type Upstreams struct {
 	rejections        *lru.Cache[oci.Repository, rejection]
 	rejectedKeys      *lru.Cache[cacheKey, time.Time]             // when each tag or manifest was last rejected
 	needsVerification func(context.Context, cacheKey, entry) bool // set to resolver.needsVerification by New
+	learnListing      func(context.Context, cacheKey)             // set to resolver.learnListing by New
 }
 
 // OpenUpstreams creates clients for all configured upstreams. It sends no requests, so the upstreams need not be
@@ -154,7 +155,7 @@ func (u *Upstreams) Blob(
 		remote:        r.Node != "",
 		token:         r.Token,
 		likelyPrivate: r.LikelyPrivate,
-		knownPublic:   r.KnownPublic,
+		listedIn:      r.ListedIn,
 		isUnrecorded:  !u.cfg.Server, // see confirmRepoLink
 	}
 	repoLink, err := u.tryIdentities(ctx, k, allowed,

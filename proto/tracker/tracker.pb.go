@@ -542,8 +542,9 @@ type DocumentRequest struct {
 	Background bool `protobuf:"varint,12,opt,name=background,proto3" json:"background,omitempty"`
 	// With KIND_STAT_BLOB: the sender has seen the blob only in private manifests, so try token before anonymous access.
 	LikelyPrivate bool `protobuf:"varint,13,opt,name=likely_private,json=likelyPrivate,proto3" json:"likely_private,omitempty"`
-	// The sender has a public record of the digest or a public manifest that lists it, so an old anonymous token suffices.
-	KnownPublic   bool `protobuf:"varint,14,opt,name=known_public,json=knownPublic,proto3" json:"known_public,omitempty"`
+	// The digest of a public manifest that lists the reference, or empty. If the server can verify this claim, an old
+	// anonymous token suffices.
+	ListedIn      string `protobuf:"bytes,14,opt,name=listed_in,json=listedIn,proto3" json:"listed_in,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -669,11 +670,11 @@ func (x *DocumentRequest) GetLikelyPrivate() bool {
 	return false
 }
 
-func (x *DocumentRequest) GetKnownPublic() bool {
+func (x *DocumentRequest) GetListedIn() string {
 	if x != nil {
-		return x.KnownPublic
+		return x.ListedIn
 	}
-	return false
+	return ""
 }
 
 type DocumentReply struct {
@@ -1111,7 +1112,7 @@ const file_proto_tracker_tracker_proto_rawDesc = "" +
 	"\x04node\x18\x01 \x01(\tR\x04node\x12\x18\n" +
 	"\adigests\x18\x02 \x03(\tR\adigests\"(\n" +
 	"\fMayDropReply\x12\x18\n" +
-	"\adigests\x18\x01 \x03(\tR\adigests\"\xce\x04\n" +
+	"\adigests\x18\x01 \x03(\tR\adigests\"\xc8\x04\n" +
 	"\x0fDocumentRequest\x12:\n" +
 	"\x04kind\x18\x01 \x01(\x0e2&.pullonce.tracker.DocumentRequest.KindR\x04kind\x12\x1a\n" +
 	"\bupstream\x18\x02 \x01(\tR\bupstream\x12\x1e\n" +
@@ -1132,8 +1133,8 @@ const file_proto_tracker_tracker_proto_rawDesc = "" +
 	"\n" +
 	"background\x18\f \x01(\bR\n" +
 	"background\x12%\n" +
-	"\x0elikely_private\x18\r \x01(\bR\rlikelyPrivate\x12!\n" +
-	"\fknown_public\x18\x0e \x01(\bR\vknownPublic\"\x8a\x01\n" +
+	"\x0elikely_private\x18\r \x01(\bR\rlikelyPrivate\x12\x1b\n" +
+	"\tlisted_in\x18\x0e \x01(\tR\blistedIn\"\x8a\x01\n" +
 	"\x04Kind\x12\x14\n" +
 	"\x10KIND_UNSPECIFIED\x10\x00\x12\x14\n" +
 	"\x10KIND_RESOLVE_TAG\x10\x01\x12\x15\n" +

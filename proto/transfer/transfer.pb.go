@@ -291,7 +291,7 @@ type RegisterRequest struct {
 	OtherHolders  int32                  `protobuf:"varint,25,opt,name=other_holders,json=otherHolders,proto3" json:"other_holders,omitempty"`    // number of other holders in the sender's zone, learned from a redirect
 	LikelyPrivate bool                   `protobuf:"varint,26,opt,name=likely_private,json=likelyPrivate,proto3" json:"likely_private,omitempty"` // only private manifests list the blob, so try token before anonymous access
 	RateLimited   bool                   `protobuf:"varint,27,opt,name=rate_limited,json=rateLimited,proto3" json:"rate_limited,omitempty"`       // the sender has given up after status 429, so the receiver must not wait for it again
-	KnownPublic   bool                   `protobuf:"varint,28,opt,name=known_public,json=knownPublic,proto3" json:"known_public,omitempty"`       // the blob is public or a public manifest lists it, so an old anonymous token suffices
+	ListedIn      string                 `protobuf:"bytes,28,opt,name=listed_in,json=listedIn,proto3" json:"listed_in,omitempty"`                 // digest of a public manifest that lists the blob, or empty; a server verifies this
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -480,11 +480,11 @@ func (x *RegisterRequest) GetRateLimited() bool {
 	return false
 }
 
-func (x *RegisterRequest) GetKnownPublic() bool {
+func (x *RegisterRequest) GetListedIn() string {
 	if x != nil {
-		return x.KnownPublic
+		return x.ListedIn
 	}
-	return false
+	return ""
 }
 
 type RegisterReply struct {
@@ -1323,7 +1323,7 @@ const file_proto_transfer_transfer_proto_rawDesc = "" +
 	"\x04Node\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x18\n" +
 	"\aaddress\x18\x02 \x01(\tR\aaddress\x12\x12\n" +
-	"\x04zone\x18\x03 \x01(\tR\x04zone\"\xb9\x05\n" +
+	"\x04zone\x18\x03 \x01(\tR\x04zone\"\xb3\x05\n" +
 	"\x0fRegisterRequest\x12\x16\n" +
 	"\x06digest\x18\x01 \x01(\tR\x06digest\x12\x1a\n" +
 	"\bupstream\x18\x02 \x01(\tR\bupstream\x12\x1e\n" +
@@ -1351,8 +1351,8 @@ const file_proto_transfer_transfer_proto_rawDesc = "" +
 	"\arefuted\x18\x18 \x01(\bR\arefuted\x12#\n" +
 	"\rother_holders\x18\x19 \x01(\x05R\fotherHolders\x12%\n" +
 	"\x0elikely_private\x18\x1a \x01(\bR\rlikelyPrivate\x12!\n" +
-	"\frate_limited\x18\x1b \x01(\bR\vrateLimited\x12!\n" +
-	"\fknown_public\x18\x1c \x01(\bR\vknownPublic\"\xa9\x04\n" +
+	"\frate_limited\x18\x1b \x01(\bR\vrateLimited\x12\x1b\n" +
+	"\tlisted_in\x18\x1c \x01(\tR\blistedIn\"\xa9\x04\n" +
 	"\rRegisterReply\x12+\n" +
 	"\x05error\x18\x01 \x01(\v2\x15.pullonce.peers.ErrorR\x05error\x12\x16\n" +
 	"\x06inline\x18\x02 \x01(\fR\x06inline\x12\x1b\n" +

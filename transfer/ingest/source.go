@@ -49,7 +49,8 @@ type Access struct {
 
 	Anonymous     bool // the client has no credentials and may read only content open to all clients
 	LikelyPrivate bool // only private manifests list the blob, so try a client's credentials first
-	KnownPublic   bool // the blob is public or a public manifest lists it, so an old anonymous token suffices
+
+	ListedIn oci.Digest // a public manifest that lists the blob, according to the requester; may be zero
 }
 
 // A Body is the response to Upstream.Blob.

@@ -72,7 +72,7 @@ func encodeQuery(q Query) *trackerpb.DocumentRequest {
 		CachedOnly:    q.CachedOnly,
 		Background:    q.Background,
 		LikelyPrivate: q.LikelyPrivate,
-		KnownPublic:   q.KnownPublic,
+		ListedIn:      q.ListedIn.String(),
 	}
 }
 
@@ -96,6 +96,7 @@ func parseQuery(q *trackerpb.DocumentRequest) (Query, error) {
 		}
 	}
 
+	listedIn, _ := oci.ParseDigest(q.GetListedIn()) // an invalid hint is ignored
 	return Query{
 		Kind:          Kind(q.GetKind()),
 		Repository:    repo,
@@ -109,7 +110,7 @@ func parseQuery(q *trackerpb.DocumentRequest) (Query, error) {
 		CachedOnly:    q.GetCachedOnly(),
 		Background:    q.GetBackground(),
 		LikelyPrivate: q.GetLikelyPrivate(),
-		KnownPublic:   q.GetKnownPublic(),
+		ListedIn:      listedIn,
 	}, nil
 }
 

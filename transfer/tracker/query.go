@@ -29,9 +29,9 @@ type Query struct {
 	// LikelyPrivate marks a StatBlob query for a blob that the sender has seen only in private manifests. The server
 	// then tries Token before anonymous access.
 	LikelyPrivate bool
-	// KnownPublic marks a query for a digest that the sender has recorded as public or seen in a public manifest. The
-	// server can then confirm it with an old anonymous token.
-	KnownPublic bool
+	// ListedIn is a public manifest that lists Reference, or zero if the sender knows none. A server that can verify
+	// this claim confirms Reference with an old anonymous token.
+	ListedIn oci.Digest
 
 	// HedgeDelay is how long QueryOwner waits for the owner before also querying the next server. If zero, it waits as
 	// long as the owner is alive. HedgeDelay is not sent to the server.

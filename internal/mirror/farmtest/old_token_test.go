@@ -10,6 +10,8 @@ import (
 	"github.com/pullonce/pullonce/internal/imageapi"
 	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/node"
+	trackerpb "github.com/pullonce/pullonce/proto/tracker"
+	transferpb "github.com/pullonce/pullonce/proto/transfer"
 	"github.com/pullonce/pullonce/test/hub"
 	"github.com/pullonce/pullonce/test/images"
 	"github.com/pullonce/pullonce/test/testfarm"
@@ -104,6 +106,63 @@ func TestOldAnonymousTokenDoesNotExposeLaterPush(t *testing.T) {
 				if served := m.countAnonymous(objects[1:]); served > 0 {
 					t.Errorf("%d of %d anonymous requests for the private image succeeded; want 0",
 						served, len(objects[1:])*len(m.Nodes))
+				}
+			})
+		})
+	}
+}
+
+// A compromised agent cannot make a server use an old token by claiming that a public manifest lists a digest (P12).
+func TestOldAnonymousTokenIgnoresFalseListing(t *testing.T) {
+	t.Parallel()
+	for name, claim := range map[string]func(m mirrorFarm, public *images.Image, private release) string{
+		"public manifest":  func(_ mirrorFarm, i *images.Image, _ release) string { return i.Digest.String() },
+		"unknown manifest": func(_ mirrorFarm, _ *images.Image, r release) string { return r.manifest.Digest.String() },
+		"malformed digest": func(mirrorFarm, *images.Image, release) string { return "sha256:x" },
+		"private manifest": func(m mirrorFarm, _ *images.Image, r release) string {
+			m.Want(http.StatusOK, "alice", "manifests/"+r.manifest.Digest.String(), m.Agent)
+			return r.manifest.Digest.String()
+		},
+		"other repository": func(m mirrorFarm, _ *images.Image, r release) string {
+			r.repo = testfarm.AppRepo
+			r.makeLatest(m.T, m.Farm)
+			reply := m.Agent.Request(m.T.Context(), http.MethodGet, r.repo+"/manifests/"+r.manifest.Digest.String())
+			if reply.Status != http.StatusOK {
+				m.T.Fatalf("GET of the manifest in a public repository = %d; want 200", reply.Status)
+			}
+			return r.manifest.Digest.String()
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			testfarm.Test(t, func(t *testing.T) {
+				m := startMirrorFarm(t, testfarm.Options{Servers: 3, Agents: 1})
+				public := m.pushAndPull()
+				m.Hub.SetReaders(testfarm.SecretRepo, "alice") // existing tokens stay valid
+				time.Sleep(20 * time.Second)
+
+				servers := m.Servers()
+				var layers [][]byte
+				var blobs []string
+				for i, s := range servers {
+					layers = append(layers, testfarm.BytesOwnedBy(m.Farm, s, uint64(i), kB))
+					blobs = append(blobs, "blobs/"+testfarm.Sum256(layers[i]).String())
+				}
+				listedIn := claim(m, public, putRelease(t, m.Farm, testfarm.SecretRepo, layers...))
+
+				// A rejected claim replaces the server's token, so each server receives only one kind of request.
+				peer := m.Attacker()
+				_ = m.download(peer, testfarm.Sum256(layers[0]), &transferpb.RegisterRequest{ListedIn: listedIn})
+				m.query(servers[1].DialAs(peer), blobs[1], &trackerpb.DocumentRequest{ListedIn: listedIn})
+				background := &trackerpb.DocumentRequest{ListedIn: listedIn, Background: true}
+				m.query(servers[2].DialAs(peer), blobs[2], background)
+
+				for _, blob := range blobs {
+					m.Want(http.StatusOK, "alice", blob, m.Agent)
+				}
+				time.Sleep(7 * time.Minute) // all tokens have expired
+				if served := m.countAnonymous(blobs); served > 0 {
+					t.Errorf("%d of %d anonymous requests for the private layers succeeded; want 0",
+						served, len(blobs)*len(m.Nodes))
 				}
 			})
 		})
