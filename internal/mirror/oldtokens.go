@@ -12,8 +12,8 @@ import (
 	"github.com/pullonce/pullonce/transfer/tracker"
 )
 
-// movedTagGrace is how long a tag's outdated entry remains valid while its new digest is being confirmed. It is shorter
-// than timing.StaleWait, after which clients would receive that entry.
+// movedTagGrace is how long a tag's outdated entry remains valid while its new digest is being confirmed. It counts
+// from the first request, and is shorter than timing.StaleWait, after which clients would receive that entry.
 const movedTagGrace = 3 * time.Second
 
 // requestAnonymously calls send with the anonymous client c. If it succeeds, the result may be recorded as public.
@@ -49,7 +49,7 @@ func (u *Upstreams) requestAnonymously(
 			u.cache.set(k, goneEntry(tagMoved, sent))
 		}
 	})
-	grace := time.AfterFunc(movedTagGrace, invalidate)
+	grace := time.AfterFunc(movedTagGrace-time.Since(sent), invalidate)
 
 	e, err := send(c.WithNewToken())
 	if isLate := !grace.Stop(); isLate || err != nil {

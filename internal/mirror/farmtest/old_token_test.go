@@ -337,6 +337,25 @@ func TestOldAnonymousTokenInvalidatesMovedTag(t *testing.T) {
 	}
 }
 
+// A slow upstream leaves no time to confirm a moved tag before clients would receive its last known digest (ADR 43).
+func TestOldAnonymousTokenInvalidatesSlowTag(t *testing.T) {
+	t.Parallel()
+	for _, wait := range []time.Duration{7 * time.Second, 9500 * time.Millisecond, 11 * time.Second} {
+		t.Run(wait.String(), func(t *testing.T) {
+			inMirrorFarm(t, func(m mirrorFarm) {
+				first := m.publish(m.Nodes...)
+				time.Sleep(testfarm.MirrorTagTTL)
+				m.Push("latest", "second")
+				m.Hub.MustFault(hub.Fault{Kind: hub.Manifest, Method: http.MethodHead, Do: hub.Delay, Wait: wait})
+
+				if r := m.Get(m.Agent, "", testfarm.MirrorTag); "manifests/sha256:"+r.Sum == first {
+					m.T.Errorf("GET = %d with the outdated image; want the new image or an error", r.Status)
+				}
+			})
+		})
+	}
+}
+
 // When a new token is denied, the cached public image remains available by digest, as it does after a deletion (P15).
 func TestOldAnonymousTokenDenialKeepsCachedImage(t *testing.T) {
 	inMirrorFarm(t, func(m mirrorFarm) {
