@@ -135,6 +135,7 @@ func New(cfg Config, deps Deps, log *slog.Logger) *Mirror {
 	m.prefetch = newPrefetcher(m.names, m.swarms)
 	deps.Upstreams.needsVerification = m.names.needsVerification
 	deps.Upstreams.learnListing = m.names.learnListing
+	deps.Upstreams.isPublicInFarm = m.names.isPublicInFarm
 	return m
 }
 

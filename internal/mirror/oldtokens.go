@@ -51,7 +51,11 @@ func (u *Upstreams) requestAnonymously(
 	})
 	grace := time.AfterFunc(movedTagGrace-time.Since(sent), invalidate)
 
-	e, err := send(c.WithNewToken())
+	// This node may merely lack the entry for a digest that a server has already recorded as public (P15).
+	e := seen
+	if k.kind != tracker.ResolveTag || !u.isPublicInFarm(ctx, digestKey(k.repo, seen.Digest)) {
+		e, err = send(c.WithNewToken())
+	}
 	if isLate := !grace.Stop(); isLate || err != nil {
 		invalidate() // also waits for the timer's call
 	}

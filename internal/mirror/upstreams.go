@@ -33,6 +33,7 @@ type Upstreams struct {
 	rejectedKeys      *lru.Cache[cacheKey, time.Time]             // when each tag or manifest was last rejected
 	needsVerification func(context.Context, cacheKey, entry) bool // set to resolver.needsVerification by New
 	learnListing      func(context.Context, cacheKey)             // set to resolver.learnListing by New
+	isPublicInFarm    func(context.Context, cacheKey) bool        // set to resolver.isPublicInFarm by New
 }
 
 // OpenUpstreams creates clients for all configured upstreams. It sends no requests, so the upstreams need not be

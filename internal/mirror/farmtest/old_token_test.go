@@ -356,6 +356,51 @@ func TestOldAnonymousTokenInvalidatesSlowTag(t *testing.T) {
 	}
 }
 
+// While the token service fails, an agent that has an old token but no entry for a tag must not conclude that the tag
+// has moved (P15).
+func TestOldAnonymousTokenKeepsUnmovedTag(t *testing.T) {
+	t.Parallel()
+	for name, tc := range map[string]struct {
+		fault        hub.Fault
+		serverExpiry bool // the server's token expires; otherwise, its first request for the tag fails
+	}{
+		"rate limit":             {fault: hub.Fault{Do: hub.Status, Status: http.StatusTooManyRequests}},
+		"error":                  {fault: hub.Fault{Do: hub.Status, Status: http.StatusServiceUnavailable}},
+		"expiry with rate limit": {hub.Fault{Do: hub.Status, Status: http.StatusTooManyRequests}, true},
+		"expiry with error":      {hub.Fault{Do: hub.Status, Status: http.StatusServiceUnavailable}, true},
+		"expiry with timeout":    {hub.Fault{Do: hub.Hang}, true},
+	} {
+		t.Run(name, func(t *testing.T) {
+			inMirrorFarm(t, func(m mirrorFarm) {
+				first := m.publish(m.Server)
+				layer := testfarm.BytesOwnedBy(m.Farm, m.Agent, 1, 600*kB)
+				blob := "blobs/" + testfarm.PutData(m.T, m.Farm, testfarm.SecretRepo, layer).String()
+				m.Server.Request(m.T.Context(), http.MethodHead, testfarm.SecretRepo+"/"+blob)
+				time.Sleep(3 * time.Minute)
+				m.Want(http.StatusOK, "", blob, m.Server) // the agent gets a token, because it owns the layer
+
+				fault := tc.fault
+				fault.Kind = hub.Token
+				m.Hub.MustFault(fault)
+				if tc.serverExpiry {
+					time.Sleep(150 * time.Second)
+				} else {
+					time.Sleep(10 * time.Second)
+					fault.Kind = hub.Manifest
+					fault.Count = 1
+					m.Hub.MustFault(fault)
+				}
+
+				for range 3 {
+					m.wantLatest(first, "", m.Agent)
+					time.Sleep(100 * time.Second)
+				}
+				m.wantFaulted()
+			})
+		})
+	}
+}
+
 // When a new token is denied, the cached public image remains available by digest, as it does after a deletion (P15).
 func TestOldAnonymousTokenDenialKeepsCachedImage(t *testing.T) {
 	inMirrorFarm(t, func(m mirrorFarm) {
