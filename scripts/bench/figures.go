@@ -51,6 +51,13 @@ func figures() []figure {
 			measure: measureOneHolder,
 		},
 		{
+			name:    "second-wave",
+			about:   "7 hosts pull a small image at once, immediately after the first host",
+			runTime: 20 * time.Second,
+			missing: needRoot(),
+			measure: measureSecondWave,
+		},
+		{
 			name:    "central",
 			about:   "a farm and distribution 3 as a central pull-through cache, cold and warm",
 			runTime: 80 * time.Second,

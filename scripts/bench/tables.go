@@ -18,7 +18,7 @@ type section struct {
 func sections() []section {
 	return []section{
 		{"Concurrent pulls", []string{"rollout", "one-holder"}},
-		{"Rolling deployments", []string{"rolling"}},
+		{"Rolling deployments", []string{"rolling", "second-wave"}},
 		{"Compared with a central cache", []string{"central"}},
 		{"Distant registry", []string{distantFigure}},
 		{"Pulling and starting a large image", []string{"docker-pull", "first-run"}},
