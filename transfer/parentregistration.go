@@ -108,7 +108,7 @@ func (c *parentRegistration) open(ctx context.Context, without []string, token s
 	if q.Delegated {
 		q.Neighbours += int32(len(c.rootPath.offeredNeighbours()))
 	} else {
-		q.OtherHolders = int32(c.countInZone(c.rootPath.offeredNeighbours(), c.parent.ID))
+		q.OtherHolders = int32(len(c.usableInZone(c.rootPath.offeredNeighbours(), c.parent.ID)))
 	}
 
 	return c.stream.Send(q)

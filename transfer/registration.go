@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"context"
 	"errors"
-	"math/rand/v2"
 	"slices"
 	"sync"
 	"time"
@@ -179,17 +178,14 @@ func cannotFetch(q *transferpb.RegisterRequest) bool {
 	return slices.Contains(q.GetLost(), q.GetNode().GetId())
 }
 
-// otherHolders returns additional holders to offer the sender of q, to spread the upload load. It excludes moved, the
-// node that the sender is being redirected to, if any.
+// otherHolders returns a random sample of the holders to offer the sender of q, which spreads the upload load. It
+// excludes moved, the node that the sender is being redirected to, if any.
 func (mgr *Manager) otherHolders(d oci.Digest, moved string, q *transferpb.RegisterRequest) []string {
 	without := slices.Concat(q.GetLost(), q.GetTried(), []string{q.GetNode().GetId(), moved})
-	return mgr.tracker.Holders(d, without, exchange.MaxNeighbours)
+	return mgr.tracker.SampleHolders(d, without)
 }
 
-func sampleHolders(holders []string) []string {
-	rand.Shuffle(len(holders), func(i, j int) { holders[i], holders[j] = holders[j], holders[i] })
-	return holders[:min(len(holders), maxOtherHolders)]
-}
+func firstHolders(holders []string) []string { return holders[:min(len(holders), maxOtherHolders)] }
 
 // upstreamNodeFor returns the node that should download an uncached blob from the upstream, or "" if this node should.
 // The result may be the sender of q.
@@ -233,21 +229,21 @@ func (r *resources) isInOtherZone(node string) bool {
 	return ok && m.Zone != r.cfg.Self.Zone
 }
 
-// countInZone returns how many of the given nodes are alive and in this node's zone. It does not count this node or the
-// node identified by the except argument.
-func (r *resources) countInZone(nodes []string, except string) (count int) {
+// usableInZone returns those of the given nodes that are alive, unimpaired and in this node's zone. It omits this node
+// and the node identified by the except argument.
+func (r *resources) usableInZone(nodes []string, except string) (usable []string) {
 	for _, id := range nodes {
 		m, ok := r.members.Lookup(id)
 		inZone := ok && m.Alive() && m.Zone == r.cfg.Self.Zone
-		if inZone && id != except && id != r.cfg.Self.ID {
-			count++
+		if inZone && !m.Impaired && id != except && id != r.cfg.Self.ID {
+			usable = append(usable, id)
 		}
 	}
-	return count
+	return usable
 }
 
 func (mgr *Manager) redirect(to string, d oci.Digest, q *transferpb.RegisterRequest) *transferpb.RegisterReply {
-	reply := &transferpb.RegisterReply{Redirect: to, Neighbours: sampleHolders(mgr.otherHolders(d, to, q))}
+	reply := &transferpb.RegisterReply{Redirect: to, Neighbours: firstHolders(mgr.otherHolders(d, to, q))}
 	if q.GetRingHash() != mgr.members.View().Hash() {
 		reply.Members = mgr.members.Snapshot()
 	}
@@ -393,8 +389,7 @@ func (r *registration) sendInline(ctx context.Context) error {
 func (r *registration) join(q *transferpb.RegisterRequest) error {
 	x := r.swarm.local.current()
 	holders := r.manager.otherHolders(r.swarm.digest, "", q)
-	inZone := max(int(q.GetOtherHolders()), r.manager.countInZone(holders, r.node))
-	child, neighbours, err := x.AddChild(q, inZone)
+	child, neighbours, err := x.AddChild(q, r.manager.usableInZone(holders, r.node))
 	if err != nil {
 		return err
 	}
@@ -405,7 +400,7 @@ func (r *registration) join(q *transferpb.RegisterRequest) error {
 
 	first := r.newMidstates()
 	first.List = codec.EncodeHeader(x.List.Header())
-	first.Neighbours = slices.Concat(neighbours, sampleHolders(holders))
+	first.Neighbours = slices.Concat(neighbours, firstHolders(holders))
 	r.child.Replies.Put(first)
 
 	x.Notify()

@@ -66,6 +66,9 @@ func (a *announcer) findNeighbours(now time.Duration) {
 	}
 
 	hasEnough := a.fetcher.Peers()+a.neighbours.connecting() >= swarm.NeighboursFor(a.List.Count())
+	if a.fetcher.Peers() == 0 && len(a.spare) > 0 {
+		hasEnough = false // do not wait for the dials, because the chosen nodes may all have failed
+	}
 	switch {
 	case hasEnough && (!isStarving || a.isBusy()):
 	case len(a.spare) > 0:

@@ -23,9 +23,9 @@ type Child struct {
 }
 
 // AddChild adds a registering node to the swarm as this node's child, and returns the neighbours that the child should
-// connect to. otherHolders is the number of other nodes from which the child can download the blob. The caller must
-// call Child.Remove when done. Errors carry a gRPC status.
-func (x *Exchange) AddChild(q *transferpb.RegisterRequest, otherHolders int) (_ *Child, neighbours []string, _ error) {
+// connect to, best first. holders lists the other nodes in this zone that have the blob, in random order. The caller
+// must call Child.Remove when done. Errors carry a gRPC status.
+func (x *Exchange) AddChild(q *transferpb.RegisterRequest, holders []string) (_ *Child, neighbours []string, _ error) {
 	x.mu.Lock()
 	defer x.mu.Unlock()
 	if x.closed {
@@ -35,6 +35,10 @@ func (x *Exchange) AddChild(q *transferpb.RegisterRequest, otherHolders int) (_ 
 	n, err := x.neighbours.add(x.sender(q.GetNode()))
 	if err != nil {
 		return nil, nil, status.Error(codes.InvalidArgument, "request is missing the node's address")
+	}
+
+	if x.fetcher.Complete() && x.uploads.roster != nil && x.uploads.roster.Waiting() == 0 {
+		x.uploads.roster = nil // a new wave begins, and may need every piece to be scattered again
 	}
 
 	roster := x.uploads.ensureRoster()
@@ -60,11 +64,17 @@ func (x *Exchange) AddChild(q *transferpb.RegisterRequest, otherHolders int) (_ 
 		have = nil // an impaired node is an unreliable source of pieces
 	}
 
-	introduced := roster.Join(n.handle, false, have, neighboursToOffer(q, x.List))
+	want := neighboursToOffer(q, x.List)
+	neighbours = x.neighbours.ids(roster.Join(n.handle, false, have, want))
 	if takesScatters {
-		x.uploads.addReceiver(n.handle, otherHolders)
+		x.uploads.addReceiver(n.handle, max(len(holders), int(q.GetOtherHolders())))
 	}
-	return c, x.neighbours.ids(introduced), nil
+
+	// If there is a holder for every waiting node, put holders first. Otherwise this node would supply every wave.
+	if x.fetcher.Complete() && x.neighbours.isSameZone(n) && len(holders) >= roster.Waiting() {
+		neighbours = slices.Concat(holders[:min(len(holders), want)], neighbours)
+	}
+	return c, neighbours, nil
 }
 
 func neighboursToOffer(q *transferpb.RegisterRequest, list *piece.List) int {

@@ -37,6 +37,7 @@ type downloader struct {
 type openRequest struct {
 	cancel        context.CancelFunc
 	sent          time.Duration
+	received      int64  // bytes that the connection had received when the request was sent
 	releaseBudget func() // subtracts the piece from Resources.receiving; idempotent
 }
 
@@ -83,7 +84,11 @@ func (d *downloader) requestLimit() int {
 	}
 	limit := min(d.requestable(d.List.PieceSize()), d.peers.Download.Allows(d.List.PieceSize()))
 	if d.fetcher.Count() == 0 {
-		limit = min(limit, max(0, firstRequests-d.fetcher.Outstanding()))
+		first := firstRequests
+		if d.neighbours.connecting() > 0 { // ask different neighbours, in case one is slow
+			first = min(first, d.fetcher.Peers())
+		}
+		limit = min(limit, max(0, first-d.fetcher.Outstanding()))
 	}
 	return limit
 }
@@ -106,6 +111,12 @@ func (d *downloader) recordProgress(now time.Duration) {
 
 		lastData := max(open.sent, now-time.Since(n.conn.Load().LastData()))
 		d.fetcher.Postpone(r.Peer, r.Piece, lastData+maxGap)
+
+		if lastData > open.sent { // until data arrives, the delay may only be latency
+			_, size := d.List.Bounds(r.Piece)
+			received := n.conn.Load().Received() - open.received
+			d.fetcher.SetReceived(r.Peer, r.Piece, float64(received)/float64(size), now)
+		}
 	}
 }
 
@@ -129,7 +140,12 @@ func (d *downloader) request(r swarm.Request) {
 	d.peers.Download.Spend(size)
 	d.receiving.Add(size)
 
-	open := openRequest{cancel: cancel, sent: d.now(), releaseBudget: sync.OnceFunc(func() { d.receiving.Add(-size) })}
+	open := openRequest{
+		cancel:        cancel,
+		sent:          d.now(),
+		received:      n.conn.Load().Received(),
+		releaseBudget: sync.OnceFunc(func() { d.receiving.Add(-size) }),
+	}
 	d.requests[r] = open
 
 	d.group.Go(func() {

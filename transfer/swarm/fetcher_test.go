@@ -436,6 +436,36 @@ func TestFetcherHedgesRequestToDegradedPeer(t *testing.T) {
 	}
 }
 
+// A request moves to another peer only if that peer is known to be several times as fast.
+func TestFetcherHedgesOutpacedRequest(t *testing.T) {
+	const count, slow, fast = 4, 1, 2
+	for _, c := range []struct {
+		name     string
+		timed    int     // the piece that the fast peer delivers in 10 ms
+		received float64 // the share of its piece that the slow peer sends in that time
+		want     bool
+	}{
+		{"much slower", 1, 0.05, true},
+		{"slightly slower", 1, 0.3, false},
+		{"only last piece timed", count - 1, 0.05, false}, // it may be tiny
+	} {
+		t.Run(c.name, func(t *testing.T) {
+			f := newFetcher(count)
+			f.AddPeer(slow, swarm.PeerInfo{}, bitmap(count, 0))
+			f.AddPeer(fast, swarm.PeerInfo{}, bitmap(count, c.timed))
+			f.Next(0, 2)
+			f.Received(fast, c.timed, 10*ms)
+			f.Have(fast, []uint32{0})
+
+			f.SetReceived(slow, 0, c.received, 10*ms)
+			got := f.Next(10*ms, 1)
+			if slices.Equal(got, []swarm.Request{{Peer: fast, Piece: 0, Duplicate: true}}) != c.want {
+				t.Errorf("Next() = %v; want a duplicate request to the fast peer: %t", got, c.want)
+			}
+		})
+	}
+}
+
 func TestFetcherKeepsRequestSlotsForHealthyPeers(t *testing.T) {
 	const count = 40
 	const slow, healthy = 1, 2

@@ -209,13 +209,41 @@ func (f *Fetcher) Postpone(p Peer, piece int, until time.Duration) {
 	}
 	if i := f.pending.find(piece, s); i >= 0 {
 		pd := &f.pending.all[i]
-		pd.postponed = min(until, pd.sent+max(f.cfg.StallAfter, 4*f.fastestExcept(s)))
+		pd.postponed = min(until, pd.sent+max(f.cfg.StallAfter, 4*f.fastestOf(f.present&^(1<<s))))
 	}
 }
 
-// fastestExcept returns the lowest mean time per piece of any neighbour except the one in slot, or 0 if none is known.
-func (f *Fetcher) fastestExcept(slot int8) (fastest time.Duration) {
-	for m := f.present &^ (1 << slot); m != 0; m &= m - 1 {
+// outpacedFactor is how many times longer than a new request elsewhere the rest of a piece may take. With a lower
+// factor, neighbours that are merely busy cause duplicate transfers.
+const outpacedFactor = 6
+
+// SetReceived records how much data p has sent since the piece was requested, as a multiple of the piece's size. If at
+// that rate the piece needs much longer than a request to another neighbour, the request becomes overdue.
+//
+// A deadline alone cannot detect a slow neighbour in time, because a small blob has few pieces, and all of them are
+// requested at the start.
+func (f *Fetcher) SetReceived(p Peer, piece int, pieces float64, now time.Duration) {
+	s, ok := f.slotOf[p]
+	i := f.pending.find(piece, s)
+	if !ok || i < 0 || f.pending.all[i].duplicate {
+		return
+	}
+
+	pd := &f.pending.all[i]
+	elsewhere := f.fastestOf(f.holders[piece] &^ (f.seeding | f.degraded | 1<<s))
+	elapsed := now - pd.sent - f.slack
+	if elsewhere == 0 || elapsed < elsewhere {
+		return
+	}
+
+	// The neighbour sends all requested pieces concurrently, so each gets a share of the data.
+	done := pieces / float64(f.slots[s].inFlight+f.slots[s].late)
+	pd.outpaced = elapsed.Seconds()*(1-done) > outpacedFactor*elsewhere.Seconds()*done
+}
+
+// fastestOf returns the lowest mean time per piece of the given neighbours, or 0 if none is known.
+func (f *Fetcher) fastestOf(peers uint64) (fastest time.Duration) {
+	for m := peers; m != 0; m &= m - 1 {
 		if pieceTime := f.slots[bits.TrailingZeros64(m)].pieceTime; pieceTime.n > 0 {
 			fastest = min(cmp.Or(fastest, pieceTime.mean), pieceTime.mean)
 		}

@@ -14,6 +14,7 @@ type pendingPiece struct {
 	slot          int8 // the sender's slot, or notRequested
 	duplicate     bool // requested while the piece was in flight from another neighbour
 	overdue       bool // late, and no longer counted against Config.Outstanding
+	outpaced      bool // another neighbour could deliver the piece much sooner; see Fetcher.SetReceived
 	wanted        bool // requested because the local client is waiting for it
 	sent, touched time.Duration
 	postponed     time.Duration // earliest time at which the piece can become overdue
@@ -96,7 +97,9 @@ func (f *Fetcher) recordTime(pd pendingPiece, slot int8, now time.Duration) {
 
 	took := now - pd.sent
 	n := &f.slots[pd.slot]
-	n.pieceTime.add(took)
+	if int(pd.piece) < f.cfg.Pieces-1 { // the last piece may be tiny, which would make the neighbour look fast
+		n.pieceTime.add(took)
+	}
 	f.pieceTime.add(took)
 
 	if pd.slot == slot {
@@ -132,7 +135,7 @@ func (f *Fetcher) hasBetterSource(pd *pendingPiece) bool {
 func (f *Fetcher) expirePending(now time.Duration) {
 	for i := len(f.pending.all) - 1; i >= 0; i-- {
 		pd := &f.pending.all[i]
-		if !pd.overdue && (now >= f.overdueAt(pd) || f.hasBetterSource(pd)) {
+		if !pd.overdue && (now >= f.overdueAt(pd) || pd.outpaced || f.hasBetterSource(pd)) {
 			pd.overdue = true
 			f.pending.overdue++
 			if pd.slot != notRequested {

@@ -73,6 +73,15 @@ func NewRoster(cfg RosterConfig, rng *rand.Rand) *Roster {
 // Seeder returns the owner's Seeder, which scatters pieces to the roster's members.
 func (r *Roster) Seeder() *Seeder { return r.seeder }
 
+// Waiting returns how many members, other than the owner, are not known to have every piece.
+func (r *Roster) Waiting() int {
+	count := len(r.all) - len(r.holders)
+	if r.owner != nil && !r.owner.have.Full() {
+		count--
+	}
+	return count
+}
+
 // JoinOwner adds the owner p and its pieces to the roster. Unlike Join, it returns no neighbours, because other nodes
 // connect to the owner.
 func (r *Roster) JoinOwner(p Peer, have *piece.Bitmap) {

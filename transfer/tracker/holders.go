@@ -1,7 +1,9 @@
 package tracker
 
 import (
+	"cmp"
 	"maps"
+	"math/rand/v2"
 	"slices"
 	"sync"
 	"time"
@@ -15,6 +17,9 @@ import (
 const (
 	// maxAnnounced limits the digests per message and the partial blobs recorded per member.
 	maxAnnounced = 4096
+	// maxSampled is the size of a sample of holders. It is twice the number of nodes that register directly with one
+	// parent, so that a sample can show that the holders outnumber them.
+	maxSampled = 64
 	// partialTTL is how long the announcement of a partial blob is valid. Nodes keep partial blobs for about a day.
 	partialTTL = 24 * time.Hour
 	// pruneInterval is how often outdated records are removed.
@@ -84,6 +89,28 @@ func (h *holders) find(d oci.Digest, limit int, accept func(id string) bool) []s
 		if len(ids) == limit {
 			break
 		}
+		if id != h.self.ID && !h.isGone(id) && accept(id) {
+			ids = append(ids, id)
+		}
+	}
+
+	return ids
+}
+
+// sample draws up to maxSampled peers that have the whole blob, and returns those that are live and satisfy accept.
+func (h *holders) sample(d oci.Digest, accept func(id string) bool) []string {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+
+	// Shuffle only the start of the list, and record the swaps separately, because find depends on the list's order.
+	all := h.byDigest[d]
+	swapped := map[int]string{}
+	var ids []string
+	for i := range min(len(all), maxSampled) {
+		j := i + rand.IntN(len(all)-i)
+		id := cmp.Or(swapped[j], all[j])
+		swapped[j] = cmp.Or(swapped[i], all[i])
+
 		if id != h.self.ID && !h.isGone(id) && accept(id) {
 			ids = append(ids, id)
 		}

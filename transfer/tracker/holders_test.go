@@ -3,6 +3,7 @@ package tracker
 import (
 	"fmt"
 	"slices"
+	"strconv"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -191,5 +192,32 @@ func TestHolderTablePreventsEvictionOfLastCopy(t *testing.T) {
 
 	if first, second := h.release(d, "b", false), h.release(d, "c", false); !first || second {
 		t.Errorf("node b may evict the blob = %t, then node c may evict it = %t; want true, then false", first, second)
+	}
+}
+
+// A sample has a bounded size and no duplicates, and includes recent holders as well as old ones (P14).
+func TestHoldersSampleIsBoundedAndRandom(t *testing.T) {
+	const count = 200
+	h := newHolders(member.Member{ID: "a"}, func(string) bool { return false })
+	d := oci.FromBytes(oci.SHA256, nil)
+	for i := range count {
+		h.add(d, strconv.Itoa(i))
+	}
+
+	seen := map[string]bool{}
+	for range 100 {
+		examined := 0
+		sample := h.sample(d, func(string) bool { examined++; return true })
+		slices.Sort(sample)
+		if distinct := len(slices.Compact(sample)); distinct != 64 || examined != 64 {
+			t.Fatalf("sample() examined %d holders and returned %d distinct ones; want 64 of each", examined, distinct)
+		}
+		for _, id := range sample {
+			seen[id] = true
+		}
+	}
+
+	if len(seen) != count {
+		t.Errorf("100 samples included %d holders; want all %d", len(seen), count)
 	}
 }

@@ -179,6 +179,13 @@ func (t *Tracker) Holders(d oci.Digest, without []string, limit int) []string {
 	return t.holders.find(d, limit, func(id string) bool { return !slices.Contains(without, id) })
 }
 
+// SampleHolders is like Holders, but returns a random sample in random order. Its cost does not depend on the number of
+// holders (P14).
+func (t *Tracker) SampleHolders(d oci.Digest, without []string) []string {
+	without = slices.Concat(without, t.Distrusted(d))
+	return t.holders.sample(d, func(id string) bool { return !slices.Contains(without, id) })
+}
+
 // AddHolder records that a node has the whole blob, as if the node had announced it.
 func (t *Tracker) AddHolder(d oci.Digest, id string) { t.holders.add(d, id) }
 

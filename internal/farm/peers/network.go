@@ -181,12 +181,16 @@ func (c *Conn) IdleTime() time.Duration { return time.Since(time.Unix(0, c.activ
 // it to detect progress while a piece is still arriving.
 func (c *Conn) LastData() time.Time { return time.Unix(0, c.activity.lastData.Load()) }
 
+// Received returns the number of bytes that the connection and its lanes have received.
+func (c *Conn) Received() int64 { return c.activity.bytes.Load() }
+
 // minData is the smallest read that updates Conn.LastData. It is less than a full TCP segment.
 const minData = 1 << 10
 
 // readActivity records when a connection last received data, in Unix nanoseconds. A nil *readActivity records nothing.
 type readActivity struct {
 	lastByte, lastData atomic.Int64
+	bytes              atomic.Int64  // bytes received from this peer
 	total              *atomic.Int64 // bytes received across all connections
 }
 
@@ -194,6 +198,7 @@ func (a *readActivity) record(n int) {
 	if a == nil || n <= 0 {
 		return
 	}
+	a.bytes.Add(int64(n))
 	a.total.Add(int64(n))
 	now := time.Now().UnixNano()
 	a.lastByte.Store(now)
