@@ -18,7 +18,7 @@ curl -fsS -H 'Content-Type: application/octet-stream' --data-binary layer \
 func TestPurgeKeepsOnlyCopyOfPushedImages(t *testing.T) {
 	systemtest.OnlyLong(t, "TestPurgeKeepsPushedImagesUnlessDrained covers the removal scripts")
 	t.Parallel()
-	hosts := newHosts(t, "first", "second")
+	hosts := newHosts(t, "first", "second", "third")
 	first, second := hosts[0], hosts[1]
 
 	const install = "dpkg --install /packages/pullonce_1_*.deb"
@@ -54,9 +54,13 @@ func TestPurgeKeepsOnlyCopyOfPushedImages(t *testing.T) {
 				"sha256:$(printf layer | sha256sum | cut -c-64)")
 		}},
 		{"drained server", func(*testing.T) {
-			second.run(install)
-			join(second)
-			second.until("", `grep -rq '"hosted":true' /var/lib/p2pd`)
+			// A server can be drained only if the others form a quorum.
+			for _, h := range hosts[1:] {
+				h.run(install)
+				join(h)
+				h.until("", `grep -rq '"hosted":true' /var/lib/p2pd`)
+			}
+			second.until("its 3 voters", `p2pctl doctor --image "" || true`)
 			second.run("dpkg --purge pullonce && " + isPurged)
 		}},
 	})
