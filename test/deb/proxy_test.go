@@ -217,7 +217,7 @@ func TestProxyLifecycle(t *testing.T) {
 			f.pushAndPullHosted(t)
 			// Add the user well before it is needed, because an idle agent can take a minute to see the change.
 			f.hosts[0].run("echo a-long-password | " + guide.Take("p2pctl user add"))
-			f.hosts[0].run("p2pctl user permissions - <<'END'\n" + guide.Take("rules:") + "END")
+			f.hosts[0].run("p2pctl user permissions - <<'END'\n" + guide.Take("who: anonymous") + "END")
 		}},
 		{"private images are downloaded once and require authorization", func(t *testing.T) {
 			f.mustDownloadOnce(t, "docker.io")
