@@ -320,7 +320,8 @@ func (f *proxyFarm) pushAndPullHosted(t *testing.T) {
 func (f *proxyFarm) testHostedLogin(t *testing.T, guide *docpage.Page) {
 	adapt := strings.NewReplacer(":5000", "", "--username alice", "--username alice --password a-long-password").Replace
 	push := adapt(guide.Take("docker login"))
-	pull := strings.TrimSpace(adapt(guide.Take("docker pull")))
+	// The hosts stay logged in as alice, so skip the login that precedes the pull.
+	_, pull, _ := strings.Cut(strings.TrimSpace(adapt(guide.Take("docker pull"))), "\n")
 	for _, h := range f.hosts {
 		h.until("", "! docker login -u alice -p wrong farm.internal")
 		h.until("", "docker login -u alice -p a-long-password farm.internal")
