@@ -19,11 +19,7 @@ func measureOneHolder(ctx context.Context, b *bench, r *result) error {
 	}
 
 	return b.withSite(ctx, image, func(s *site) error {
-		// The upstream download is not measured, so remove its rate limit.
-		if err := s.hubHost.Shape(ctx, netfarm.NetworkLink{}); err != nil {
-			return err
-		}
-		if err := s.startNodes(ctx); err != nil {
+		if err := s.startWithFastUpstream(ctx); err != nil {
 			return err
 		}
 
@@ -53,6 +49,15 @@ func measureOneHolder(ctx context.Context, b *bench, r *result) error {
 		r.add(what, "s", pull.seconds).compare(atLinkRate, float64(8*image.UniqueBytes())/hostRate)
 		return nil
 	})
+}
+
+// startWithFastUpstream removes the upstream's rate limit and starts the nodes. It is for benchmarks that do not
+// measure the upstream download.
+func (s *site) startWithFastUpstream(ctx context.Context) error {
+	if err := s.hubHost.Shape(ctx, netfarm.NetworkLink{}); err != nil {
+		return err
+	}
+	return s.startNodes(ctx)
 }
 
 func (s *site) ownerOf(ctx context.Context, digest string) (*netfarm.Host, error) {

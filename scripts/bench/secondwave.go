@@ -9,7 +9,6 @@ import (
 	"slices"
 
 	"github.com/pullonce/pullonce/test/images"
-	"github.com/pullonce/pullonce/test/netfarm"
 )
 
 // measureSecondWave pulls a small image on one host, and then times a concurrent pull on all other hosts. Most of the
@@ -21,11 +20,7 @@ func measureSecondWave(ctx context.Context, b *bench, r *result) error {
 	}
 
 	return b.withSite(ctx, image, func(s *site) error {
-		// The upstream download is not measured, so remove its rate limit.
-		if err := s.hubHost.Shape(ctx, netfarm.NetworkLink{}); err != nil {
-			return err
-		}
-		if err := s.startNodes(ctx); err != nil {
+		if err := s.startWithFastUpstream(ctx); err != nil {
 			return err
 		}
 
