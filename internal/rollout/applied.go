@@ -98,7 +98,8 @@ func (d *Dispatcher) deploymentsOf(orders []p2pengineapi.Order) deployments {
 	return all
 }
 
-// markApplied sets the Applied field of each order.
+// markApplied adds to each order's Applied field the tags that p2pengine has already moved for their current
+// deployments.
 func (d *Dispatcher) markApplied(orders []p2pengineapi.Order) {
 	current := d.deploymentsOf(orders)
 	for i, order := range orders {
