@@ -28,7 +28,4 @@
 //
 // Callers are responsible for fetching pieces, verifying them on arrival and controlling access. Store, Blob and
 // Partial are safe for concurrent use; Reader, PartialReader, Upload and Follower are not.
-//
-// A future cold storage tier such as S3 would belong in blobs.go, where Evict would offload a file and Open would
-// restore it.
 package blobstore
