@@ -64,7 +64,6 @@ nav:
       - Admin API: docs/admin-api.md
       - docs/compatibility.md
       - docs/performance.md
-      - docs/glossary.md
       - CHANGELOG.md
   - Internals:
       - docs/architecture.md

@@ -134,7 +134,7 @@ func TestReferencePageListsAllMetrics(t *testing.T) {
 		page := []byte("# Metrics\n\n" +
 			"Each node exports the following Prometheus metrics, in addition to the standard `go_*` and `process_*`\n" +
 			"metrics. To set up scraping and alerts, see [Monitoring](monitoring.md). For terms such as *farm* and\n" +
-			"*catalog*, see the [glossary](glossary.md).\n\n" +
+			"*catalog*, see the [glossary](how-it-works.md#glossary).\n\n" +
 			"Metrics marked as stable keep their name, type and labels in patch releases. Before 1.0, a minor\n" +
 			"release may change them, and the [changelog](../CHANGELOG.md) will explain how to adapt. Other metrics\n" +
 			"may change in any release. The bundled alerts, the Grafana dashboard and the guides use only stable\n" +
