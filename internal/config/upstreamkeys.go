@@ -16,7 +16,7 @@ func (u *upstreamSettings) keys(name string) []Key { //nolint:funlen // a table
 			Default: "https://<name>; https://registry-1.docker.io for docker.io",
 			Help: "URL of the upstream registry. If all repositories are under one project, append `/v2/` and the " +
 				"project name, as in `https://harbor.example.com/v2/proxy`. Otherwise, if the URL specifies another " +
-				"host, that server must accept the query parameter `ns=<name>`.",
+				"host, that server must accept the upstream's name in the query parameter `ns`.",
 		},
 		{
 			Path:  "tag_ttl",
