@@ -12,10 +12,9 @@ export LC_ALL=C
 
 # Each of these filters prints one line for each name that users can rely on.
 keys() {
-	awk -F ' [|] ' '/^## /{ retired = /Retired/ }
-		/^[|] `/ && /`P2PD_/ && $2 !~ /^(Experimental|May change)/ {
+	awk -F ' [|] ' '/^[|] `/ && /`P2PD_/ && $2 !~ /^(Experimental|May change)/ {
 			print $1; print $NF
-			if (!retired && $(NF-1) != "") print $(NF-1)
+			if ($(NF-1) != "") print $(NF-1)
 		}' | tr -d '|` '
 }
 commands() { cat; }

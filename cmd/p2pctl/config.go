@@ -48,8 +48,7 @@ needs the p2pd binary but no running node, and it changes nothing.
 Without FILE, it checks the file that p2pd would read if started from this shell: P2PD_CONFIG,
 or /etc/p2pd/p2pd.yaml. Environment variables such as P2PD_ZONE always apply.
 
-The exit code is 1 if there are errors. Configuration keys that are no longer used cause a
-warning, not an error.`,
+The exit code is 1 if there are errors.`,
 		Args: cobra.MaximumNArgs(1),
 		RunE: a.command(func(ctx context.Context, args []string) error {
 			if asService {

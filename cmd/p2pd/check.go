@@ -40,7 +40,6 @@ func newCheck(stdout io.Writer) *cobra.Command {
 			if slices.Contains(args, "ports") && err == nil {
 				problems = append(problems, readForeignSockets(loaded.Node).conflicts(loaded.Node)...)
 			}
-			problems = append(problems, loaded.Warnings...)
 			return json.NewEncoder(stdout).Encode(problems)
 		},
 	}

@@ -130,11 +130,6 @@ func runNode(
 	ctx context.Context, cfg config.Config, reread func() (config.Config, error), stdout, stderr io.Writer,
 ) error {
 	log := newLogger(cfg.Log, stderr)
-	for _, w := range cfg.Warnings {
-		log.LogAttrs(ctx, slog.LevelWarn, "ignoring a configuration key that is no longer supported",
-			slog.String("problem", w.String()))
-	}
-
 	manager := newServiceManager(log)
 	defer context.AfterFunc(ctx, manager.stopping)()
 

@@ -30,9 +30,6 @@ type Config struct {
 	// files and the upstreams' credential files.
 	SecretFiles []string
 
-	// Warnings lists the keys that were ignored because they are no longer supported.
-	Warnings []Problem
-
 	values values // for ChangedKeys
 }
 

@@ -63,15 +63,6 @@ func keyTables() string {
 		fmt.Fprintf(out, "\n## %s\n\n| Key | Description | Format | Default | Flag | Environment variable |\n"+
 			"| --- | --- | --- | --- | --- | --- |\n%s", title, rows[title])
 	}
-	if len(config.IgnoredKeys()) == 0 {
-		return out.String() + "\n"
-	}
-
-	out.WriteString("\n## Retired keys\n\n`p2pd` ignores these keys and logs a warning if they are set.\n\n" +
-		"| Key | Environment variable |\n| --- | --- |\n")
-	for _, k := range config.IgnoredKeys() {
-		fmt.Fprintf(out, "| `%s` | `%s` |\n", k.Path, k.Env)
-	}
 	return out.String() + "\n"
 }
 

@@ -152,14 +152,14 @@ func (l *loader) entry(at origin, prefix, name string, value *yaml.Node) {
 
 	k := l.find(func(k Key) bool { return k.Path == path })
 	hasKeysBelow := !strings.HasPrefix(prefix, "upstreams.") && l.example(path+".") != ""
-	isSection := path == "upstreams" || hasKeysBelow || l.isRetiredSection(path)
+	isSection := path == "upstreams" || hasKeysBelow
 	switch {
 	case k != nil:
 		l.setNode(at, k, value)
 	case isSection:
 		l.section(at, value, path+".")
 	default:
-		l.reportUnknown(at, path, "unknown key"+suggestion(path), func(retired string) bool { return retired == path })
+		l.problems.add(at, path, "unknown key"+suggestion(path))
 	}
 }
 

@@ -49,7 +49,7 @@ func FromProcess() Sources {
 // Load reads and validates a configuration, including the files that it refers to. It has no side effects. On failure,
 // it returns an *Error that lists all problems, and the Config must not be used.
 func Load(s Sources) (Config, error) {
-	l := read(s, retiredKeys())
+	l := read(s)
 	l.settings.values = l.values()
 	l.derive(s)
 	l.check()
@@ -60,7 +60,7 @@ func Load(s Sources) (Config, error) {
 // Load's other checks or using the network. If parsing fails, it returns an *Error along with the addresses, using
 // defaults in place of invalid values.
 func RegistryAddresses(s Sources) ([]string, error) {
-	l := read(s, retiredKeys())
+	l := read(s)
 	registry := l.settings.Node.Registry
 	addresses := hostnet.WithLocalhost(registry.Listen...)
 	if port := registry.ContainerPort; port != 0 {
@@ -70,7 +70,7 @@ func RegistryAddresses(s Sources) ([]string, error) {
 }
 
 // read returns a loader with the file, environment and flags applied on top of the defaults.
-func read(s Sources, retired []retiredKey) *loader {
+func read(s Sources) *loader {
 	host := make(map[string]string)
 	for _, v := range s.Environ {
 		name, value, _ := strings.Cut(v, "=")
@@ -82,7 +82,6 @@ func read(s Sources, retired []retiredKey) *loader {
 		origins:  make(map[string]origin),
 		invalid:  make(map[string]bool),
 		proxies:  environmentProxies(host),
-		retired:  retired,
 	}
 	l.settings.Node.Mirror.HostCAFile = host["SSL_CERT_FILE"]
 	l.keys = l.settings.keys()
@@ -100,7 +99,6 @@ type loader struct {
 	keys     []Key             // bound to the fields of settings; extended by addUpstream
 	origins  map[string]origin // source of each key that was set, by path
 	invalid  map[string]bool   // paths of the keys with a value that could not be parsed
-	retired  []retiredKey
 	problems problems
 	proxies  httpproxy.Config // from the environment
 }
@@ -194,7 +192,7 @@ func (l *loader) readEnvironment(vars map[string]string) {
 		case k != nil:
 			l.setText(at, k, vars[name])
 		default:
-			l.reportUnknown(at, "", "unknown key", func(retired string) bool { return envName(retired) == name })
+			l.problems.add(at, "", "unknown key")
 		}
 	}
 }
