@@ -13,8 +13,6 @@ import (
 	"sync/atomic"
 	"time"
 
-	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
 	"github.com/pullonce/pullonce/internal/farm/member"
@@ -144,12 +142,12 @@ func (c *Copier) forgetRemoved() {
 	})
 }
 
-// copyFrom copies new records from m. It succeeds without copying if m is too old to support the Records RPC.
+// copyFrom copies new records from m.
 func (c *Copier) copyFrom(ctx context.Context, m member.Member) error {
 	ctx, cancel := context.WithTimeout(ctx, copyTimeout)
 	defer cancel()
 	err := c.t.deps.Peers.Watch(ctx, m, func(ctx context.Context) error { return c.receive(ctx, m) })
-	if errors.Is(err, io.EOF) || status.Code(err) == codes.Unimplemented {
+	if errors.Is(err, io.EOF) {
 		return nil
 	}
 	c.t.log.Debug("cannot copy cached upstream responses from a peer",
