@@ -171,7 +171,7 @@ func TestAliasesWithOtherDefaultUpstream(t *testing.T) {
 }
 
 // Without the node's naming rules, p2pengine cannot tell which repository an alias refers to.
-func TestAliasesStayWithOlderNode(t *testing.T) {
+func TestAliasesStayWithoutNaming(t *testing.T) {
 	checkNames(t, p2pengineapi.Naming{}, []nameCase{
 		{"ghcr.io/team/app", "ghcr.io/team/app", true},
 		{name: "127.0.0.1:5000/team/app"},

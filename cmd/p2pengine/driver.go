@@ -126,8 +126,9 @@ func (s setup) localhost() string {
 	return fmt.Sprintf("localhost:%d", s.registry.Port())
 }
 
-// farmName converts an engine's image name to the canonical name used by the farm, and drops the tag. It returns the
-// zero Image if name is not a valid image name, for example if it is an image ID.
+// farmName converts an engine's image name to the canonical name used by the farm, and drops the tag. If the node
+// does not serve the repository, it keeps the engine's name. It returns the zero Image if name is not a valid image
+// name, for example if it is an image ID.
 func (s setup) farmName(name string) oci.Image {
 	address, rest, _ := strings.Cut(name, "/")
 	if p2pengineapi.IsGrantAddress(address) {
@@ -142,10 +143,6 @@ func (s setup) farmName(name string) oci.Image {
 
 	repo, match := s.naming.Resolve(reference.Domain(named), reference.Path(named))
 	if match == p2pengineapi.Unrelated {
-		if address == s.localhost() || address == s.registry.String() { // an older node sends no naming
-			return s.farmName(rest)
-		}
-
 		var err error
 		if repo, err = oci.ParseRepository(reference.Domain(named), reference.Path(named)); err != nil {
 			return oci.Image{}

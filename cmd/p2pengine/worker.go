@@ -199,6 +199,10 @@ func (w *worker) reconcile(ctx context.Context) (p2pengineapi.Report, error) {
 	if err != nil {
 		return p2pengineapi.Report{}, err
 	}
+
+	if len(w.setup.naming.Listen) == 0 {
+		return report, nil // the containers' names in the farm are unknown until the node's first orders arrive
+	}
 	report.Running, err = s.running(ctx, w.orders)
 	return report, err
 }

@@ -64,6 +64,7 @@ func startHost(t *testing.T, present ...oci.Image) *host {
 		orders:        p2pengineapi.Orders{Version: "none"},
 		naming:        naming(oci.DockerHub, "127.0.0.1:5000"),
 	}
+	h.orders.Naming = h.naming
 	for _, i := range present {
 		h.images[i.String()] = i
 	}
@@ -310,9 +311,8 @@ func TestWorkerPollsRarelyWhenIdle(t *testing.T) {
 	})
 }
 
-// An older node does not send its naming rules.
-func TestFarmNameWithoutNaming(t *testing.T) {
-	s := setup{registry: netip.MustParseAddrPort("127.0.0.1:5000")}
+func TestFarmName(t *testing.T) {
+	s := setup{naming: naming(oci.DockerHub, "127.0.0.1:5000")}
 	d := webImage("1").Digest
 	for name, want := range map[string]string{
 		"nginx:1":                                  "docker.io/library/nginx",
@@ -327,6 +327,37 @@ func TestFarmNameWithoutNaming(t *testing.T) {
 		if got := s.farmName(name).String(); got != want {
 			t.Errorf("normalized form of image name %q = %q; want %q", name, got, want)
 		}
+	}
+}
+
+// A container keeps running after its upstream is removed from the configuration. A block must still find its digest.
+func TestRunningImageOfUnconfiguredUpstream(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		name := "localhost:5000/unconfigured.example/x@" + webImage("1").Digest.String()
+		h := startHost(t)
+		h.locked(func() { h.running = []container{{imageName: name}} })
+		h.setOrders()
+
+		if got, want := fmt.Sprint(h.report.Running), "map["+name+":1]"; got != want {
+			t.Errorf("running images = %s; want %s", got, want)
+		}
+	})
+}
+
+// The catalog records the running images, so p2pengine must not report them before it knows their names in the farm.
+func TestRunningImagesWaitForNaming(t *testing.T) {
+	web := webImage("1")
+	h := &host{running: []container{{imageName: "localhost:5000/team/web@" + web.Digest.String()}}}
+	connect := func(context.Context) (driver, error) { return h, nil }
+	w := newWorker(h, connect, spaceCheck{}, slog.New(slog.DiscardHandler))
+
+	if first := w.round(t.Context()); first.Error != "" || len(first.Running) > 0 {
+		t.Errorf("report before the first orders = %+v; want no error and no running images", first)
+	}
+
+	w.orders = p2pengineapi.Orders{Version: "1", Naming: naming(oci.DockerHub, "127.0.0.1:5000")}
+	if got := w.round(t.Context()).Running; len(got) != 1 || got[web] != 1 {
+		t.Errorf("running images after the first orders = %v; want one container of %s", got, web)
 	}
 }
 

@@ -11,8 +11,8 @@ import (
 	"github.com/pullonce/pullonce/internal/support/hostnet"
 )
 
-// A Naming holds the node's settings that determine which repository an image name refers to. The zero value, which
-// p2pengine gets from an older node, recognizes no names.
+// A Naming holds the node's settings that determine which repository an image name refers to. The zero value
+// recognizes no names.
 type Naming struct {
 	Listen          []netip.AddrPort `json:"listen,omitempty"` // the registry's addresses
 	DefaultUpstream string           `json:"default_upstream,omitempty"`
