@@ -13,6 +13,7 @@ import (
 	"github.com/pullonce/pullonce/internal/farm/member"
 	"github.com/pullonce/pullonce/internal/support/dirguard"
 	"github.com/pullonce/pullonce/internal/support/hostnet"
+	"github.com/pullonce/pullonce/internal/support/version"
 )
 
 // DefaultPort is used for seeds that do not specify a port.
@@ -119,8 +120,8 @@ func LAN() Timings {
 func Default() Config {
 	return Config{
 		Egress:   true,
-		ProtoMin: 1,
-		ProtoMax: 1,
+		ProtoMin: version.Protocol,
+		ProtoMax: version.Protocol,
 		Listen:   net.JoinHostPort("::", strconv.Itoa(DefaultPort)),
 		HoldDown: 10 * time.Minute,
 		Timings:  LAN(),

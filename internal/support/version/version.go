@@ -9,7 +9,8 @@ package version
 
 import "runtime/debug"
 
-// Protocol is the peer protocol version that this program implements.
+// Protocol is the peer protocol version that this program implements. Gossip advertises it as both the oldest and the
+// newest supported version, so a release that raises it must keep advertising the previous one as the oldest.
 const Protocol = 1
 
 // release is set only by the linker.
