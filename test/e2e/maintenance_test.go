@@ -149,16 +149,17 @@ func newManagedFarm(t *testing.T, program string, nodes int) *managedFarm {
 	return f
 }
 
-// buildPreviousRelease builds the previous release of p2pd and returns its path. Outside a git checkout, it logs a
-// warning and returns the current p2pd.
+// buildPreviousRelease builds the previous release of p2pd and returns its path. If Git does not have that release,
+// the test fails under make test-long, and is skipped otherwise.
 func buildPreviousRelease(t *testing.T) string {
 	t.Helper()
 	baseline, err := os.ReadFile(baselineFile)
 	must(t, err)
 	commit := strings.TrimSpace(string(baseline))
 	if err := exec.CommandContext(t.Context(), "git", "cat-file", "-e", commit+"^{commit}").Run(); err != nil {
-		t.Logf("WARNING: MIXED RELEASES ARE NOT TESTED. git does not have the commit %s: %v", commit, err)
-		return build(t).p2pd
+		stop := testsize.Pick(t.Skipf, t.Fatalf)
+		stop("cannot build the previous release, because Git does not have %s (%v); "+
+			"use a clone with the full history and all tags", commit, err)
 	}
 
 	// The -trimpath flag lets Go reuse its build cache even though the source directory is new.
