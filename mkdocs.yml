@@ -41,7 +41,6 @@ nav:
       - docs/own-images.md
       - Container engines: docs/engines.md
       - Registry proxy for Docker: docs/docker-proxy.md
-      - Docker Swarm: docs/docker-swarm.md
       - Private registry: docs/hosted.md
       - docs/rollouts.md
       - docs/blocking.md

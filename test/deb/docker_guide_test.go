@@ -84,12 +84,16 @@ func TestDockerGuideCommandsSucceed(t *testing.T) {
 	systemtest.OnlyLong(t, "TestPackageLifecycle also covers package installation")
 	t.Parallel()
 	page := docpage.Read(t, filepath.Join(root, "docs/docker.md"))
-	page.Next("releases/latest") // TestInstallerLifecycle covers the installer
+	page.Next("make package")
+	page.Take("releases/latest") // TestInstallerLifecycle covers the installer
 	page.Take("PULLONCE_DOWNLOAD_URL=https://")
 	page.Take("PULLONCE_DOWNLOAD_URL=file://")
-	page.Take("make package")
 	for _, text := range []string{"ufw allow", "firewall-cmd", "ssh HOST"} {
 		page.Take(text) // TestFirewalledHostsFormOneFarm covers these commands
+	}
+	for _, text := range []string{"availability drain", "sudo p2pctl setup docker --proxy", "availability active",
+		"stack deploy"} {
+		page.Take(text) // TestProxyWorksWithSwarmComposeAndFastStart covers these commands
 	}
 
 	hosts := newHosts(t, "server", "agent")
