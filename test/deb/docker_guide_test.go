@@ -91,8 +91,8 @@ func TestDockerGuideCommandsSucceed(t *testing.T) {
 	for _, text := range []string{"ufw allow", "firewall-cmd", "ssh HOST"} {
 		page.Take(text) // TestFirewalledHostsFormOneFarm covers these commands
 	}
-	for _, text := range []string{"availability drain", "sudo p2pctl setup docker --proxy", "availability active",
-		"stack deploy"} {
+	swarm := []string{"availability drain", "sudo p2pctl setup docker --proxy", "availability active", "stack deploy"}
+	for _, text := range swarm {
 		page.Take(text) // TestProxyWorksWithSwarmComposeAndFastStart covers these commands
 	}
 
