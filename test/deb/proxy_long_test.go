@@ -385,7 +385,7 @@ func TestProxyWorksWithSwarmComposeAndFastStart(t *testing.T) {
 		h.run(`echo '{"features": {"time-namespaces": false}}' >/etc/docker/daemon.json && systemctl restart docker`)
 	}
 
-	page := docpage.Read(t, filepath.Join(root, "docs/docker.md"))
+	page := docpage.ReadSection(t, filepath.Join(root, "docs/docker.md"), "Docker Swarm")
 	runSteps(t, f.hosts, []step{
 		{"rolling proxy setup in running Swarm", func(*testing.T) {
 			manager.run("docker swarm init --advertise-addr " + manager.Addr().String())
@@ -394,9 +394,9 @@ func TestProxyWorksWithSwarmComposeAndFastStart(t *testing.T) {
 				h.run(fmt.Sprintf("docker swarm join --token %s %s", token, manager.Addr()))
 			}
 
-			drain := page.Take("availability drain")
-			setup := page.Take("sudo p2pctl setup docker --proxy")
-			activate := page.Take("availability active")
+			drain := page.Next("drain")
+			setup := page.Next("--proxy")
+			activate := page.Next("active")
 			for _, h := range f.hosts {
 				manager.until("", strings.ReplaceAll(drain, "NODE", h.Name()))
 				h.mustPrint(strings.TrimSpace(setup)+" --yes", "Drain this node first")
@@ -412,7 +412,8 @@ func TestProxyWorksWithSwarmComposeAndFastStart(t *testing.T) {
 
 			manager.write("/root/stack.yaml", "services: {web: {image: ghcr.io/team/web, networks: [host], "+
 				"deploy: {mode: global}}}\nnetworks: {host: {external: true, name: host}}\nversion: '3.8'")
-			manager.run(inHome(page.Take("stack deploy")))
+			manager.run(inHome(page.Next("stack deploy")))
+			page.Done()
 			for _, h := range f.hosts {
 				h.until("ghcr.io/team/web", "docker ps")
 			}

@@ -21,13 +21,34 @@ type Page struct {
 // Read loads the fenced code blocks of a Markdown file, ignoring indented blocks.
 func Read(t testing.TB, path string) *Page {
 	t.Helper()
+	return newPage(t, readFile(t, path))
+}
+
+// ReadSection is like Read, but loads only the blocks between the given level-2 heading and the next one. It fails the
+// test if the file has no such heading.
+func ReadSection(t testing.TB, path, heading string) *Page {
+	t.Helper()
+	_, rest, found := strings.Cut(readFile(t, path), "\n## "+heading+"\n")
+	if !found {
+		t.Fatalf("%s has no level-2 heading %q", path, heading)
+	}
+
+	section, _, _ := strings.Cut(rest, "\n## ")
+	return newPage(t, section)
+}
+
+func readFile(t testing.TB, path string) string {
+	t.Helper()
 	text, err := os.ReadFile(path)
 	if err != nil {
 		t.Fatal(err)
 	}
+	return string(text)
+}
 
+func newPage(t testing.TB, text string) *Page {
 	p := &Page{t: t}
-	for _, found := range codeBlock.FindAllStringSubmatch(string(text), -1) {
+	for _, found := range codeBlock.FindAllStringSubmatch(text, -1) {
 		p.blocks = append(p.blocks, found[1])
 	}
 	return p
