@@ -178,10 +178,6 @@ blocks, use p2pctl image ls.`,
 	}
 }
 
-func isBlocked(r imageapi.Result, image oci.Image) bool {
-	return slices.ContainsFunc(r.Blocks, func(b imageapi.Block) bool { return b.Covers(image) })
-}
-
 // blocksText formats blocks as a table preceded by a blank line. It returns "" if there are none.
 func (a *app) blocksText(blocks []imageapi.Block) string {
 	if len(blocks) == 0 {

@@ -2,6 +2,7 @@ package main
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"strings"
 	"time"
@@ -65,7 +66,7 @@ func (a *app) cancelDrain(ctx context.Context, id string) error {
 	if err != nil {
 		return err
 	}
-	return a.print(d, printable(fmt.Sprintf("node %s is in service", a.withHostNames(d.Node)))+"\n")
+	return a.print(d, printable(a.describeDrain(d))+"\n")
 }
 
 // drainNode starts draining a node and, if wait is set, blocks until its host can be shut down. An empty id means the
@@ -87,16 +88,17 @@ func (a *app) drainNode(ctx context.Context, id string, wait bool) error {
 		return err
 	}
 	if d.Failed != "" {
-		return fmt.Errorf("node %s stays in service: %s", a.withHostNames(d.Node), a.withHostNames(d.Failed))
+		return errors.New(a.describeDrain(d))
 	}
 	if !d.Drained {
 		return fmt.Errorf("node %s is back in service: the drain was cancelled, or p2pd restarted",
 			a.withHostNames(d.Node))
 	}
 
-	return a.print(d,
-		printable(fmt.Sprintf("node %s is out of service: its host can be shut down", a.withHostNames(d.Node)))+"\n")
+	return a.print(d, printable(a.describeDrain(d))+"\n")
 }
+
+func (a *app) describeDrain(d adminapi.NodeDrain) string { return a.withHostNames(d.Describe(d.Node)) }
 
 // awaitDrain polls until the drain d completes, fails or is cancelled, and returns its final state.
 func (a *app) awaitDrain(ctx context.Context, id string, d adminapi.NodeDrain) (adminapi.NodeDrain, error) {
@@ -108,7 +110,7 @@ func (a *app) awaitDrain(ctx context.Context, id string, d adminapi.NodeDrain) (
 	for d.Waiting != "" {
 		if d.Waiting != shown {
 			shown = d.Waiting
-			a.inform("waiting until %s", shown)
+			a.inform("%s", d.Describe(d.Node))
 		}
 
 		if err := sleep.For(ctx, drainPollInterval); err != nil {

@@ -74,29 +74,11 @@ func (a *app) digestText(d oci.Digest) string {
 }
 
 func (a *app) imagesText(r imageapi.Result) string {
-	pins := map[oci.Image]string{}
-	for _, pin := range r.Pins {
-		pins[pin.Name] = "pinned " + cmp.Or(untilText(pin), "indefinitely")
-	}
-
 	t := newTable("IMAGE", "DIGEST", ">SIZE", ">HOSTS", "KEPT")
-	for _, i := range r.Images {
-		kept := pins[i.Name]
-		if i.Kind == imageapi.Imported {
-			kept = strings.TrimSuffix("imported, "+kept, ", ")
-		}
-		if kept == "" && i.Kept {
-			kept = "kept warm"
-		}
-		if kept == "" && !i.WarmUntil.IsZero() {
-			kept = "warm until " + formatTime(i.WarmUntil)
-		}
-		if isBlocked(r, i.Name) {
-			kept = "blocked"
-		}
-
+	for at, state := range r.States() {
+		i := r.Images[at]
 		t.add(i.Name.ByTag().String(), a.digestText(i.Name.Digest), formatSize(i.Bytes),
-			strconv.Itoa(len(i.Hosts)), kept)
+			strconv.Itoa(len(i.Hosts)), state.Text)
 	}
 
 	text := t.String()

@@ -14,6 +14,7 @@ import (
 	"github.com/dustin/go-humanize"
 
 	"github.com/pullonce/pullonce/internal/admin/adminapi"
+	"github.com/pullonce/pullonce/internal/imageapi"
 )
 
 // writeJSON writes v as indented JSON. Package json escapes only the control characters below the space, so writeJSON
@@ -102,21 +103,9 @@ func formatSize(n int64) string {
 	return humanize.IBytes(uint64(n))
 }
 
-// formatTime formats t in UTC with minute precision. It returns "" if t is zero.
-func formatTime(t time.Time) string {
-	if t.IsZero() {
-		return ""
-	}
-	return t.UTC().Format("2006-01-02 15:04 UTC")
-}
+func formatTime(t time.Time) string { return imageapi.FormatTime(t) }
 
-// plural formats a count and a noun, such as "1 blob" or "2 blobs".
-func plural(n int, noun string) string {
-	if n == 1 {
-		return "1 " + noun
-	}
-	return fmt.Sprintf("%d %ss", n, noun)
-}
+func plural(n int, noun string) string { return adminapi.Plural(n, noun) }
 
 func shortID(id string) string { return id[:min(len(id), 8)] }
 

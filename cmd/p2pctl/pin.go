@@ -75,21 +75,10 @@ func missedPinLine(r imageapi.Result) string {
 func pinLines(pins []imageapi.Pin) string {
 	var out strings.Builder
 	for _, pin := range pins {
-		until := cmp.Or(untilText(pin), "until you run p2pctl unpin "+pin.Name.ByTag().String())
+		until := cmp.Or(pin.DescribeExpiry(), "until you run p2pctl unpin "+pin.Name.ByTag().String())
 		fmt.Fprintf(&out, "%s is pinned at %s %s\n", pin.Name.ByTag(), pin.Name.Digest, until)
 	}
 	return out.String()
-}
-
-// untilText describes when a pin expires. It returns "" if the pin does not expire.
-func untilText(pin imageapi.Pin) string {
-	if pin.Held {
-		return "while a deployment runs"
-	}
-	if pin.Until.IsZero() {
-		return ""
-	}
-	return "until " + formatTime(pin.Until)
 }
 
 // pullLines returns one indented command for each image in r. If moveTags is set, the commands update the engine's copy

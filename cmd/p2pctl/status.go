@@ -186,28 +186,9 @@ func (v statusView) text(s adminapi.FarmStatus) string {
 // headline returns the first line of the status. It only counts the problems, because they are listed at the end.
 func headline(s adminapi.FarmStatus) string {
 	if len(s.Warnings) == 0 {
-		return s.Summary
+		return s.Verdict()
 	}
-
-	warnings := 0
-	for _, w := range s.Warnings {
-		if w.Degrades {
-			warnings++
-		}
-	}
-	var counts []string
-	if warnings > 0 {
-		counts = append(counts, plural(warnings, "warning"))
-	}
-	if notices := len(s.Warnings) - warnings; notices > 0 {
-		counts = append(counts, plural(notices, "notice"))
-	}
-
-	verdict := "The farm works."
-	if s.Degraded {
-		verdict = "The farm needs attention."
-	}
-	return fmt.Sprintf("%s See %s below.", verdict, strings.Join(counts, " and "))
+	return fmt.Sprintf("%s See %s below.", s.Verdict(), s.CountProblems())
 }
 
 // problemLine formats a warning or notice, including the time when the problem began.
@@ -274,8 +255,8 @@ func farmLine(s adminapi.FarmStatus) string {
 func savingsLine(s adminapi.FarmStatus) string {
 	total, today := s.Savings.Total, s.Savings.Today
 	return fmt.Sprintf("saved %s since %s (%s today): %s served, %s fetched from upstreams",
-		formatSize(max(total.ServedBytes-total.UpstreamBytes, 0)), s.Savings.Since.UTC().Format(time.DateOnly),
-		formatSize(max(today.SavedBytes, 0)), formatSize(total.ServedBytes), formatSize(total.UpstreamBytes))
+		formatSize(total.Saved()), s.Savings.Since.UTC().Format(time.DateOnly),
+		formatSize(today.Saved()), formatSize(total.ServedBytes), formatSize(total.UpstreamBytes))
 }
 
 func trustLine(t adminapi.FarmTrust) string {
