@@ -121,7 +121,7 @@ fuzz: ## run each fuzz test for a limited time; FUZZ_SECONDS=10 PKG=directories
 test-long: export PULLONCE_TEST_LONG = 1
 test-long: export CI ?= true
 test-long: ## run all scenarios, sizes and platforms, and the random days; needs root
-	$(MAKE) -k test-system test race-all random-days cross release-test TEST_FLAGS='-count=1 -timeout 2h'
+	$(MAKE) -k test-system test dashboard-test-long race-all random-days cross release-test TEST_FLAGS='-count=1 -timeout 2h'
 
 # Build constraints leave out the benchmarks on macOS.
 .PHONY: cross
@@ -190,15 +190,27 @@ WEB := internal/admin/dashboard/web
 $(WEB)/node_modules: $(WEB)/package-lock.json
 	cd $(WEB) && npm ci && touch node_modules
 
-.PHONY: dashboard dashboard-test dashboard-screenshots dashboard-figures
+.PHONY: dashboard dashboard-test dashboard-test-long dashboard-screenshots dashboard-figures
 dashboard: $(WEB)/node_modules ## build dashboard/dist; needs Node.js
 	cd $(WEB) && node build.js ../dist
 
-dashboard-test: $(WEB)/node_modules ## check that dashboard/dist is up to date, and test the pages in Chromium
+# The browser tests run the programs in bin/.
+BROWSER = $(GO) run ./scripts/browser -programs $(BIN)
+
+dashboard-test: $(WEB)/node_modules build ## lint the dashboard, check that dashboard/dist is up to date, and test it in Chromium
 	./scripts/setup-test-tools.sh browser
+	cd $(WEB) && node_modules/.bin/eslint . && node_modules/.bin/tsc
 	out=$$(mktemp -d) && trap 'rm -rf $$out' EXIT && cd $(WEB) && node build.js $$out && diff -rq ../dist $$out
-	node --test $(WEB)/test/model.js
-	$(GO) run ./scripts/browser $(WEB)/test/pages.js
+	node --test $(WEB)/test/model.js $(WEB)/test/names.js
+	$(BROWSER) $(WEB)/test/pages.js
+	$(BROWSER) -agents 2 $(WEB)/test/operator/short.js
+
+# The network namespace has an address that is not a loopback address, so that the browser can act as another host.
+dashboard-test-long: export REMOTE_ADDRESS = 192.0.2.1
+dashboard-test-long: $(WEB)/node_modules build ## test the dashboard with 14 hosts, p2pengine and a remote viewer; needs root
+	./scripts/setup-test-tools.sh browser engines
+	unshare --net sh -c 'ip link set lo up && ip address add $$REMOTE_ADDRESS dev lo && exec "$$@"' sh \
+		$(BROWSER) -agents 11 -names ip-10-0-1-%d.eu-west-1.compute.internal $(WEB)/test/operator/long.js
 
 dashboard-screenshots: dashboard ## write docs/dashboard.png, and all pages to .cache/screenshots
 	$(GO) run ./scripts/browser -nodes 8 -mb 240 -limit 3MB $(WEB)/test/screenshots.js

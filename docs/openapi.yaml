@@ -526,6 +526,10 @@ components:
           type: integer
         protocol_min:
           type: integer
+        reboot_risks:
+          items:
+            type: string
+          type: array
         server:
           type: boolean
         since:
@@ -610,6 +614,8 @@ components:
           type: string
         schema_version:
           type: integer
+        summary:
+          type: string
         waiting:
           type: string
       required:
@@ -1576,92 +1582,6 @@ components:
       - name
       - hosts
       type: object
-    imageapi.Layer:
-      properties:
-        digest:
-          type: string
-        size:
-          type: integer
-      required:
-      - digest
-      - size
-      type: object
-    imageapi.LayerProgress:
-      properties:
-        bytes:
-          type: integer
-        pieces:
-          type: string
-        receiving:
-          type: boolean
-      required:
-      - bytes
-      type: object
-    imageapi.Listing:
-      properties:
-        blocks:
-          items:
-            $ref: '#/components/schemas/imageapi.Block'
-          type: array
-        engines:
-          items:
-            $ref: '#/components/schemas/imageapi.Engine'
-          type: array
-        failed:
-          items:
-            $ref: '#/components/schemas/imageapi.Host'
-          type: array
-        gone:
-          items:
-            $ref: '#/components/schemas/imageapi.Host'
-          type: array
-        hidden:
-          type: integer
-        history:
-          items:
-            $ref: '#/components/schemas/imageapi.Push'
-          type: array
-        hosts:
-          items:
-            $ref: '#/components/schemas/imageapi.Host'
-          type: array
-        images:
-          items:
-            $ref: '#/components/schemas/imageapi.Image'
-          type: array
-        keep_rules:
-          items:
-            $ref: '#/components/schemas/imageapi.Keep'
-          type: array
-        pins:
-          items:
-            $ref: '#/components/schemas/imageapi.Pin'
-          type: array
-        replaced:
-          items:
-            $ref: '#/components/schemas/imageapi.Replacement'
-          type: array
-        rolled_back:
-          items:
-            type: string
-          type: array
-        runs_on:
-          items:
-            type: string
-          type: array
-        started:
-          type: boolean
-        truncated:
-          type: boolean
-        unpinned:
-          items:
-            type: string
-          type: array
-        without_hosted:
-          type: boolean
-      required:
-      - hidden
-      type: object
     imageapi.Pin:
       properties:
         held:
@@ -1742,54 +1662,6 @@ components:
       - tags
       - manifests
       - kept
-      type: object
-    imageapi.Swarm:
-      properties:
-        at:
-          format: date-time
-          type: string
-        hosts:
-          items:
-            $ref: '#/components/schemas/imageapi.SwarmHost'
-          type: array
-        image:
-          type: string
-        layers:
-          items:
-            $ref: '#/components/schemas/imageapi.Layer'
-          type: array
-        platforms:
-          items:
-            items:
-              type: integer
-            type: array
-          type: array
-      required:
-      - image
-      - at
-      type: object
-    imageapi.SwarmHost:
-      properties:
-        engine:
-          $ref: '#/components/schemas/imageapi.Engine'
-        error:
-          type: string
-        from_peers:
-          additionalProperties:
-            type: integer
-          type: object
-        from_upstream:
-          type: integer
-        id:
-          type: string
-        layers:
-          items:
-            $ref: '#/components/schemas/imageapi.LayerProgress'
-          type: array
-        limit:
-          type: integer
-      required:
-      - id
       type: object
     member.Member:
       properties:
@@ -2045,6 +1917,10 @@ paths:
       summary: Get this node's Prometheus metrics
   /readyz:
     get:
+      description: The status is 200 once the node has joined its farm and received
+        the current pins. On a server, the local copies of the catalog and of pushed
+        images must also be up to date. Until then, the status is 503, and the response
+        contains the reason. A node can serve pulls before it is ready.
       responses:
         '200':
           content:
@@ -2069,6 +1945,9 @@ paths:
       summary: Get the catalog status
   /v1/catalog/backup:
     get:
+      description: 'Verify the download against the HTTP trailer ''Content-Digest:
+        sha-256=:…:'' (RFC 9530). If the trailer is missing or the checksum does not
+        match, the backup is incomplete.'
       responses:
         '200':
           content:
@@ -2081,6 +1960,12 @@ paths:
       summary: Download a catalog backup
   /v1/catalog/restore:
     post:
+      description: The source parameter selects the data to restore. 'pre-rotation'
+        is the copy of the previous catalog that the servers saved when you replaced
+        the farm's tokens. 'newest' is the most recent copy on any server, or the
+        pre-rotation copy if one exists and users have never modified the most recent
+        catalog. 'backup' is the request body, which can be up to 1 GiB. 'empty' starts
+        again with an empty catalog.
       parameters:
       - in: query
         name: source
@@ -2229,12 +2114,11 @@ paths:
       responses:
         '200':
           content:
-            text/event-stream: {}
+            application/json: {}
           description: Success
         default:
           $ref: '#/components/responses/Error'
-      summary: Stream status (FarmStatus), images (imageapi.Listing) and swarm (imageapi.Swarm)
-        events
+      summary: Stream the dashboard's data over a WebSocket
       x-internal: true
   /v1/gc:
     post:
@@ -2299,6 +2183,10 @@ paths:
       summary: Block an image on all nodes
   /v1/images/export:
     post:
+      description: Select the content with the images and platforms fields, or set
+        hosted or imported to export all images of that kind. The node reports each
+        omission in a Pullonce-Warning response header. To detect a truncated archive,
+        check that the Pullonce-Result trailer is 'complete'.
       requestBody:
         content:
           application/json:
@@ -2341,6 +2229,10 @@ paths:
       summary: Get a tag's digest history
   /v1/images/import:
     post:
+      description: The response lists the imported images, and its replaced field
+        lists the tags that previously pointed to another digest. If the import would
+        overwrite a pinned or hosted tag, it fails with status 409 unless you set
+        replace=true. With repair=true, it only restores lost content.
       parameters:
       - in: query
         name: name
@@ -2497,6 +2389,9 @@ paths:
       summary: Pin tags to digests
   /v1/images/previous:
     post:
+      description: To roll back, copy the rolled_back field of the response to the
+        pin request. A warm request with hold then fails with status 409 if its tag
+        resolves to that version.
       requestBody:
         content:
           application/json:
@@ -2522,6 +2417,10 @@ paths:
       summary: Get the target digest for a rollback
   /v1/images/progress:
     post:
+      description: If a host's error_permanent field is true, retrying will not help.
+        During a deployment, temporary pins keep tags pointing to their old digests.
+        These pins expire within a minute unless you list them in the if_pinned field
+        of each progress request.
       requestBody:
         content:
           application/json:
@@ -2596,6 +2495,7 @@ paths:
       summary: Release the holds placed by a failed deployment
   /v1/images/remove:
     post:
+      description: A removal always applies to the whole farm.
       requestBody:
         content:
           application/json:
@@ -2721,6 +2621,7 @@ paths:
       summary: Unpin tags
   /v1/images/warm:
     post:
+      description: The node responds without waiting for the layers to download.
       requestBody:
         content:
           application/json:
@@ -2793,6 +2694,9 @@ paths:
       summary: Get the status of this node
   /v1/nodes/drain:
     get:
+      description: You can shut down the host once the drained field is true. Until
+        then, the waiting field explains why the drain has not finished. If the drain
+        fails, the failed field contains the reason.
       parameters:
       - in: query
         name: id
@@ -2810,6 +2714,8 @@ paths:
           $ref: '#/components/responses/Error'
       summary: Get the progress of a drain
     post:
+      description: The node responds without waiting for the drain. If you omit id,
+        it drains itself. Set cancel=true to return a node to service.
       parameters:
       - in: query
         name: id
@@ -2855,6 +2761,11 @@ paths:
       summary: Remove a node whose host is gone
   /v1/pulls:
     get:
+      description: Use node to list another node's pulls, image to filter by name,
+        or id to get a single pull with its layers. The response omits all image names
+        if you connect from another host. It includes the names of private images
+        only if you use the Unix socket or the admin token. Only a server can show
+        the names of private images that were pulled on other nodes.
       parameters:
       - in: query
         name: id
@@ -2883,6 +2794,9 @@ paths:
       summary: List a host's recent pulls
   /v1/status:
     get:
+      description: The node waits until all members have responded or the timeout
+        expires. With brief=true, the members field contains only the 50 least healthy
+        nodes. docs/runbook.md explains each kind of warning.
       parameters:
       - in: query
         name: timeout
@@ -3007,6 +2921,8 @@ paths:
       - adminToken: []
       summary: List the hosted registry's users
     post:
+      description: The body contains one line for each user, in the format of htpasswd
+        -B. A line for an existing user changes the password.
       requestBody:
         content:
           text/plain: {}
@@ -3037,6 +2953,8 @@ paths:
       - adminToken: []
       summary: Get user permissions
     post:
+      description: The body contains all rules, in the format that docs/hosted.md
+        describes. An empty body disables access control.
       requestBody:
         content:
           text/plain: {}

@@ -116,6 +116,7 @@ func (n *Node) openAdmin(ctx context.Context) error {
 	cfg.Audit = n.audit
 
 	pages := dashboard.New(dashboard.Deps{Farm: adminBackend{n}, Images: n.operator, IsPublic: n.isPublicImage})
+	cfg.OnChange = pages.Refresh
 	newServer := func(cfg adminserver.Config) *http.Server {
 		metrics := promhttp.HandlerFor(n.metrics, promhttp.HandlerOpts{})
 		api := adminserver.New(cfg, adminBackend{n}, metrics, n.log)

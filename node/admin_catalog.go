@@ -24,6 +24,7 @@ func (o adminBackend) CatalogStatus() adminapi.CatalogStatus {
 		NodeCatalog:      *o.nodeCatalog(s),
 		Term:             s.Term,
 		FailureTolerance: s.FailureTolerance,
+		Quorum:           s.Quorum,
 	}
 
 	for _, v := range s.Voters {

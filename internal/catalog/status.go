@@ -51,6 +51,8 @@ type Status struct {
 	// FailureTolerance is the number of additional voter failures that the catalog can survive without losing quorum. A
 	// voter that is draining or cannot write is treated as failed.
 	FailureTolerance int
+	// Quorum is the number of voters that must be working.
+	Quorum int
 	// Problem is a problem that an operator should investigate, or "". In the WaitingForCatalog state, it describes
 	// what the node is waiting for.
 	Problem string
@@ -123,7 +125,8 @@ func (c *Catalog) Status() Status {
 			s.Voters = append(s.Voters, v)
 		}
 	}
-	s.FailureTolerance = max(0, working-quorumOf(len(s.Voters)+s.departed))
+	s.Quorum = quorumOf(len(s.Voters) + s.departed)
+	s.FailureTolerance = max(0, working-s.Quorum)
 
 	s.Problem = c.problem(r, s, working)
 	if failed := c.local.failure(); failed != nil {

@@ -38,6 +38,8 @@ type follower struct {
 	wanted  chan struct{} // signals that a caller needs a new read
 	updated chan struct{} // signals that the plan has changed
 
+	deployments deploymentLog
+
 	saving sync.Mutex
 	saved  *imagePlan // the plan in Config.File
 
@@ -118,6 +120,7 @@ func (f *follower) readOnce(ctx context.Context, changed func(old, now *imagePla
 	}
 
 	if now.plan != old.plan {
+		f.deployments.add(startTimes(now.plan))
 		changed(old.plan, now.plan)
 		defer chans.Notify(f.updated)
 	}

@@ -52,6 +52,7 @@ func (o *Operator) warm(ctx context.Context, q imageapi.Request, automatic bool)
 		}
 	}
 
+	o.follower.deployments.addAttempt(images)
 	checked := o.invokeHosts(ctx, hosts, callCheck, images, q.Platforms, q.Engine)
 	// Assume that unresponsive hosts can store the images. They will either recover soon or be declared dead by gossip.
 	able := len(slices.DeleteFunc(slices.Clone(checked.Hosts), func(h imageapi.Host) bool {

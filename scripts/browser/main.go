@@ -8,9 +8,11 @@ import (
 	"errors"
 	"flag"
 	"fmt"
+	"net/http/httptest"
 	"os"
 	"os/exec"
 	"os/signal"
+	"path/filepath"
 	"syscall"
 	"time"
 
@@ -19,21 +21,34 @@ import (
 	"github.com/pullonce/pullonce/test/procfarm"
 )
 
+// options holds the values of the flags.
+type options struct {
+	servers, agents int
+	megabytes       int64
+	limit           string
+	names           string
+	programs        string
+}
+
 func main() {
-	nodes := flag.Int("nodes", 3, "number of nodes")
-	megabytes := flag.Int64("mb", 24, "size of the image shop/api:2.4, in MB")
-	limit := flag.String("limit", "", "limits.peer_download of the last node, so that there is a slow host to show")
+	var o options
+	flag.IntVar(&o.servers, "nodes", 3, "number of servers")
+	flag.IntVar(&o.agents, "agents", 0, "number of agents")
+	flag.Int64Var(&o.megabytes, "mb", 24, "size of the image shop/api:2.4, in MB")
+	flag.StringVar(&o.limit, "limit", "", "limits.peer_download of the last node, so that there is a slow host to show")
+	flag.StringVar(&o.names, "names", "web-%d", "format of the host names")
+	flag.StringVar(&o.programs, "programs", "", "directory that contains p2pd, p2pctl and p2pengine (default: build p2pd)")
 	flag.Parse()
 
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
-	err := run(ctx, flag.Arg(0), *limit, *nodes, *megabytes*1e6)
+	err := run(ctx, flag.Arg(0), o)
 	if stop(); err != nil {
 		fmt.Fprintln(os.Stderr, "browser:", err)
 		os.Exit(1)
 	}
 }
 
-func run(ctx context.Context, script, limit string, nodes int, imageBytes int64) error {
+func run(ctx context.Context, script string, o options) error {
 	ctx, cancel := context.WithTimeout(ctx, 20*time.Minute)
 	defer cancel()
 
@@ -54,15 +69,19 @@ func run(ctx context.Context, script, limit string, nodes int, imageBytes int64)
 	}
 	defer func() { _ = upstream.Close() }()
 
-	program, err := procfarm.Build(ctx, dir)
-	if err := errors.Join(err, addImages(upstream, dir, imageBytes/100)); err != nil {
+	program := filepath.Join(o.programs, "p2pd")
+	if o.programs == "" {
+		program, err = procfarm.Build(ctx, dir)
+	}
+	if err := errors.Join(err, addImages(upstream, dir, o.megabytes*1e6/100)); err != nil {
 		return err
 	}
 
 	farm, err := procfarm.New(procfarm.Config{
 		Program:  program,
 		Dir:      dir,
-		Nodes:    nodes,
+		Nodes:    o.servers,
+		Agents:   o.agents,
 		Upstream: upstream.URL(),
 		Network:  83,
 	})
@@ -71,26 +90,38 @@ func run(ctx context.Context, script, limit string, nodes int, imageBytes int64)
 	}
 	defer func() { _ = farm.Close() }()
 
-	if err := startNodes(ctx, farm); err != nil {
+	if err := startNodes(ctx, farm, o.names); err != nil {
 		return err
 	}
-	if slow := farm.Nodes[nodes-1]; limit != "" {
-		err := errors.Join(slow.Stop(), slow.Start("P2PD_LIMITS_PEER_DOWNLOAD="+limit), farm.Settle(ctx))
+	if slow := farm.Nodes[len(farm.Nodes)-1]; o.limit != "" {
+		err := errors.Join(slow.Stop(), slow.Start("P2PD_LIMITS_PEER_DOWNLOAD="+o.limit), farm.Settle(ctx))
 		if err != nil {
 			return err
 		}
 	}
 
+	control := httptest.NewServer((&controller{farm: farm, upstream: upstream, dir: dir}).handler())
+	defer control.Close()
+
 	var described []map[string]any
 	for _, n := range farm.Nodes {
 		admin, token := n.AdminAccess()
-		described = append(described,
-			map[string]any{"admin": admin, "token": token, "registry": n.Registry, "pid": n.PID(), "dir": n.Dir})
+		described = append(described, map[string]any{
+			"name":     n.HostName,
+			"admin":    admin,
+			"token":    token,
+			"socket":   n.Admin().Address(),
+			"registry": n.Registry,
+			"pid":      n.PID(),
+			"dir":      n.Dir,
+		})
 	}
 	raw, err := json.Marshal(map[string]any{
 		"hub":          upstream.AdminURL(),
 		"tokenService": upstream.TokenURL(),
 		"nodes":        described,
+		"control":      control.URL,
+		"programs":     o.programs,
 	})
 	if err != nil {
 		return err
@@ -130,9 +161,9 @@ func addImages(upstream *hub.Hub, dir string, unit int64) error {
 	return nil
 }
 
-func startNodes(ctx context.Context, farm *procfarm.Farm) error {
+func startNodes(ctx context.Context, farm *procfarm.Farm, names string) error {
 	for i, n := range farm.Nodes {
-		n.HostName = fmt.Sprint("web-", i+1)
+		n.HostName = fmt.Sprintf(names, i+1)
 		if err := n.Start(); err != nil {
 			return err
 		}

@@ -50,6 +50,8 @@ type CatalogStatus struct {
 	// FailureTolerance is the number of additional voter failures that the catalog can survive without losing quorum.
 	FailureTolerance int         `json:"failure_tolerance"`
 	Voters           List[Voter] `json:"voters"`
+	// Quorum is the number of voters that must be working. It is used only within the node.
+	Quorum int `json:"-"`
 	// Degraded reports whether the operator should act, and Advice explains how.
 	Degraded bool   `json:"degraded"`
 	Advice   string `json:"advice"`

@@ -64,6 +64,8 @@ type MemberStatus struct {
 	Error         string      `json:"error"`              // why the query failed, or ""
 	Node          *NodeStatus `json:"node"`               // nil if the query failed
 	LastSeen      time.Time   `json:"last_seen,omitzero"` // when the member responded or was marked as missing
+	// RebootRisks describes what would break if the host were rebooted now, in one sentence for each risk.
+	RebootRisks []string `json:"reboot_risks,omitempty"`
 }
 
 // Savings compares the bytes served to engines with the bytes downloaded from upstreams. The counters persist across

@@ -41,6 +41,8 @@ type NodeDrain struct {
 	Document
 	Node string `json:"node"`
 	Drain
+	// Summary is the result of Drain.Describe, with host names instead of IDs.
+	Summary string `json:"summary,omitempty"`
 }
 
 // ProbeTimeout is the timeout for the connection tests that /v1/doctor runs concurrently.

@@ -44,6 +44,9 @@ type Farm interface {
 	GatherStatus(ctx context.Context, members []member.Member) map[string]adminapi.NodeStatus
 	// ReachedBy reports whether another member can reach this node at its advertised peer address.
 	ReachedBy(ctx context.Context, memberID string) (bool, error)
+	// CatalogStatus returns this node's view of the catalog, without querying other nodes. The Handler fills in
+	// Degraded and Advice.
+	CatalogStatus() adminapi.CatalogStatus
 	// FarmSavings returns the total savings of all members. For members that have no status in s, it uses the last
 	// known values.
 	FarmSavings(s *adminapi.FarmStatus) adminapi.Savings
@@ -54,9 +57,6 @@ type Farm interface {
 
 // Catalog gives access to the catalog and to the hosted content that it describes.
 type Catalog interface {
-	// CatalogStatus returns this node's view of the catalog, without querying other nodes. The Handler fills in
-	// Degraded and Advice.
-	CatalogStatus() adminapi.CatalogStatus
 	// BackUpCatalog writes the whole catalog to w. It may return ErrNoQuorum.
 	BackUpCatalog(ctx context.Context, w io.Writer) error
 	// RestoreCatalog replaces the farm's catalog with a new one, with this server as its first voter. It may return

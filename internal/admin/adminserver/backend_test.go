@@ -45,6 +45,8 @@ type testFarm struct {
 	maxInFlight atomic.Int64
 }
 
+func (*testFarm) CatalogStatus() adminapi.CatalogStatus { return adminapi.CatalogStatus{} }
+
 func newFarm(members ...testMember) *testFarm {
 	for i := range members {
 		m := &members[i]

@@ -29,6 +29,7 @@ const (
 	codeNotServer      = "not_server"
 	codeRefused        = "refused"
 	codeTimeout        = "timeout"
+	codeTooLate        = "too_late"
 	codeUnauthorized   = "unauthorized"
 	codeNotFound       = "not_found"
 	codeUnreachable    = "unreachable"

@@ -96,6 +96,11 @@ func New(cfg Config, node Backend, metrics http.Handler, log *slog.Logger) *Hand
 // invalid token never reach the callback. If the callback returns an error, it must not have written a response.
 func (h *Handler) Mount(path string, serve func(w http.ResponseWriter, r *http.Request, operator bool) error) {
 	h.endpoints["GET "+path] = endpoint{serve: func(w http.ResponseWriter, r *http.Request) error {
+		r, err := withWebSocketToken(r)
+		if err != nil {
+			return err
+		}
+
 		operator := h.cfg.UnixSocket || r.Header.Get("Authorization") != ""
 		if err := h.authorize(endpoint{operatorOnly: operator}, w, r); err != nil {
 			return err
@@ -196,6 +201,8 @@ func (h *Handler) authorize(e endpoint, w http.ResponseWriter, r *http.Request) 
 		return nil
 	case h.token != nil:
 		return h.token.check(w, r)
+	case r.Header.Get("Authorization") != "":
+		return forbidden("this node has no admin token: set admin.token_file, and restart p2pd")
 	case h.cfg.Socket == "":
 		return forbidden(needsSocket + " (admin.socket)")
 	}
@@ -259,6 +266,9 @@ func (h *Handler) change(limited limiter, f call) endpoint {
 
 		response, err := f(ctx, r)
 		h.audit(r, response, err)
+		if h.cfg.OnChange != nil {
+			h.cfg.OnChange()
+		}
 		if err != nil {
 			return nil, h.changeError(r, err)
 		}
@@ -283,7 +293,7 @@ func (h *Handler) change(limited limiter, f call) endpoint {
 		return response, nil
 	}
 
-	return endpoint{operatorOnly: true, serve: limited(reply(audited))}
+	return endpoint{operatorOnly: true, serve: unlessLate(limited(reply(audited)))}
 }
 
 // A limiter wraps serveFuncs so that they share one limit on concurrent requests.

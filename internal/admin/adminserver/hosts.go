@@ -81,7 +81,7 @@ func (h *Handler) drainNode(ctx context.Context, r *http.Request) (adminapi.Resp
 	}
 
 	d, err := h.node.DrainNode(ctx, id, cancel)
-	return &adminapi.NodeDrain{Node: id, Drain: d}, err
+	return h.nodeDrain(id, d), err
 }
 
 // drainProgress returns a node's drain progress. The result is empty if the node is in service. The id parameter
@@ -92,5 +92,10 @@ func (h *Handler) drainProgress(ctx context.Context, r *http.Request) (adminapi.
 		return nil, err
 	}
 	d, err := h.node.DrainProgress(ctx, id)
-	return &adminapi.NodeDrain{Node: id, Drain: d}, err
+	return h.nodeDrain(id, d), err
+}
+
+func (h *Handler) nodeDrain(id string, d adminapi.Drain) *adminapi.NodeDrain {
+	names := member.NameReplacer(h.node.Members())
+	return &adminapi.NodeDrain{Node: id, Drain: d, Summary: names.Replace(d.Describe(id))}
 }

@@ -32,8 +32,7 @@ var operations = []struct {
 	{"GET /metrics", "Get this node's Prometheus metrics", nil, "text/plain"},
 	{
 		"GET /v1/events?images=true&image=NAME",
-		"Stream status (FarmStatus), images (imageapi.Listing) and swarm (imageapi.Swarm) events", nil,
-		"text/event-stream",
+		"Stream the dashboard's data over a WebSocket", nil, "application/json",
 	},
 	{"GET /v1/status?timeout=2s&brief=false", "Get the status of all members", nil, adminapi.FarmStatus{}},
 	{"GET /v1/pulls?id=ID&image=NAME&node=ID", "List a host's recent pulls", nil, adminapi.PullList{}},
@@ -199,6 +198,9 @@ func describePaths(t *testing.T, types schemas) map[string]object {
 			"200":     object{"description": "Success", "content": types.content(o.response)},
 			"default": object{"$ref": "#/components/responses/Error"},
 		}}
+		if text, ok := descriptions[route]; ok {
+			operation["description"] = text
+		}
 		if query != "" {
 			operation["parameters"] = parameters(query)
 		}
@@ -261,8 +263,6 @@ security: [{}, {adminToken: []}]
 `
 
 	types := schemas{}
-	types.content(imageapi.Listing{})
-	types.content(imageapi.Swarm{})
 	api := object{"paths": describePaths(t, types), "components": object{
 		"schemas":         types,
 		"securitySchemes": object{"adminToken": object{"type": "http", "scheme": "bearer"}},

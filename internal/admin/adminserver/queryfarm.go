@@ -61,6 +61,7 @@ func queryFarm(ctx context.Context, farm Farm, private Pulls, timeout time.Durat
 		s.DeniedPrivateRepositories = deniedRepositories(queryCtx, private, s)
 	}
 	health.AssessFarm(s, self, missing, isUnreachable(queryCtx, farm, self, s.Members))
+	health.AssessReboots(s, farm.CatalogStatus())
 	s.Savings = farm.FarmSavings(s)
 	s.Pins, s.HiddenPins = farm.Pins(ctx, false)
 	return s, nil

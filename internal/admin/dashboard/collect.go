@@ -26,29 +26,36 @@ const collectTimeout = 5 * time.Second
 // errNoImage deliberately does not distinguish private images from nonexistent images.
 var errNoImage = errors.New("the farm does not have this image, or viewing it requires the admin token")
 
+var errBadName = errors.New("the link does not identify an image: choose one on the Images page")
+
 // cached holds the latest result of a query.
 type cached[T any] struct {
-	mu      iolock.Mutex // held during the query, so that callers share its result; the query has a timeout
-	value   T
-	err     error
-	expires time.Time
+	mu       iolock.Mutex // held during the query, so that callers share its result; the query has a timeout
+	value    T
+	err      error
+	expires  time.Time
+	revision *revision
 }
 
-// get returns the cached result and its remaining lifetime. If the result has expired, get first calls query to refresh
-// it. Callers must not modify the value.
-func (c *cached[T]) get(query func() (T, time.Duration, error)) (T, time.Duration, error) {
+// get returns the cached result and its remaining lifetime. If the result has expired or belongs to another revision,
+// get first calls query to refresh it. Callers must not modify the value.
+func (c *cached[T]) get(current *revision, query func() (T, time.Duration, error)) (T, time.Duration, error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if !time.Now().Before(c.expires) {
+	if !time.Now().Before(c.expires) || c.revision != current {
 		var lifetime time.Duration
 		c.value, lifetime, c.err = query()
 		c.expires = time.Now().Add(lifetime)
+		c.revision = current
 	}
 	return c.value, time.Until(c.expires), c.err
 }
 
 // A cachedSwarm caches an image's layers and each host's download progress.
-type cachedSwarm struct{ layers, hosts cached[imageapi.Swarm] }
+type cachedSwarm struct {
+	layers cached[imageapi.Swarm]
+	hosts  cached[swarmView]
+}
 
 // scaled lengthens a cache lifetime in proportion to the farm's size, because refreshing the cache queries every
 // member.
@@ -57,47 +64,56 @@ func (d *Dashboard) scaled(lifetime time.Duration) time.Duration {
 }
 
 // farmStatus returns the cached status of the farm, and the time until it expires.
-func (d *Dashboard) farmStatus(ctx context.Context) (*adminapi.FarmStatus, time.Duration, error) {
-	return d.status.get(func() (*adminapi.FarmStatus, time.Duration, error) {
+func (d *Dashboard) farmStatus(ctx context.Context) (statusView, time.Duration, error) {
+	return d.status.get(d.revision.Load(), func() (statusView, time.Duration, error) {
 		s, err := adminserver.QueryFarm(ctx, d.deps.Farm, adminapi.DefaultQueryTimeout)
-		if err == nil {
-			// Omit the pins. They are sent with the image list, which is filtered for each viewer.
-			s.SchemaVersion = adminapi.SchemaVersion
-			s.Pins = nil
+		if err != nil {
+			return statusView{}, d.scaled(statusLifetime), err
 		}
-		return s, d.scaled(statusLifetime), err
+
+		// Omit the pins. They are sent with the image list, which is filtered for each viewer.
+		s.SchemaVersion = adminapi.SchemaVersion
+		s.Pins = nil
+		return newStatusView(s), d.scaled(statusLifetime), nil
 	})
 }
 
 // images returns the cached list of images that the viewer is allowed to see, and the time until the list expires.
 // Hosted images are omitted while the catalog is unavailable.
-func (d *Dashboard) images(ctx context.Context, who viewer) (imageapi.Listing, time.Duration, error) {
-	all, lifetime, err := d.all.get(func() (l imageapi.Listing, _ time.Duration, err error) {
+func (d *Dashboard) images(ctx context.Context, who viewer) (listView, time.Duration, error) {
+	current := d.revision.Load()
+	all, lifetime, err := d.all.get(current, func() (_ listView, _ time.Duration, err error) {
+		var l imageapi.Listing
 		if l.Result, err = d.deps.Images.List(ctx, imageapi.Request{}); err != nil {
 			l.WithoutHosted = true
 			l.Result, err = d.deps.Images.List(ctx, imageapi.Request{Kind: imageapi.Cached})
 		}
-		return l, d.scaled(listLifetime), err
+		d.notePulls(l.Images)
+		return d.newListView(l), d.scaled(listLifetime), err
 	})
 	switch {
 	case err != nil || who == operatorViewer:
 		return all, lifetime, err
 	case who == remoteViewer:
-		return imageapi.Listing{Hidden: len(all.Images)}, lifetime, nil
+		return listView{Listing: imageapi.Listing{Hidden: len(all.Images)}}, lifetime, nil
 	}
 
-	return d.public.get(func() (imageapi.Listing, time.Duration, error) {
-		return d.onlyPublic(ctx, all), lifetime, nil
+	return d.public.get(current, func() (listView, time.Duration, error) {
+		return d.newListView(d.onlyPublic(ctx, all.Listing)), lifetime, nil
 	})
 }
 
-// onlyPublic filters a listing down to the images and pins that an anonymous client can pull. It omits any image whose
-// visibility cannot be determined within collectTimeout.
+// onlyPublic filters a listing down to the images and pins that an anonymous client can pull. It omits blocked
+// images, and any image whose visibility cannot be determined within collectTimeout.
 func (d *Dashboard) onlyPublic(ctx context.Context, l imageapi.Listing) imageapi.Listing {
 	ctx, cancel := context.WithTimeout(ctx, collectTimeout)
 	defer cancel()
 
 	isHidden := func(image oci.Image) bool {
+		if slices.ContainsFunc(l.Blocks, func(b imageapi.Block) bool { return b.Covers(image) }) {
+			return true
+		}
+
 		public, known := d.isPublic.Get(image)
 		if !known && ctx.Err() == nil {
 			public = d.deps.IsPublic(ctx, image)
@@ -119,12 +135,20 @@ func (d *Dashboard) onlyPublic(ctx context.Context, l imageapi.Listing) imageapi
 	}
 }
 
-// swarm returns each host's download progress for an image, and the time until that data expires. It returns errNoImage
-// if the viewer is not allowed to see the image.
-func (d *Dashboard) swarm(ctx context.Context, who viewer, image oci.Image) (imageapi.Swarm, time.Duration, error) {
+// swarm returns each host's download progress for an image, and the time until that data expires. It ignores the tag
+// in name, because a deployment gains its tag only when it completes. It returns errNoImage if the viewer is not
+// allowed to see the image.
+func (d *Dashboard) swarm(ctx context.Context, who viewer, name string) (swarmView, time.Duration, error) {
+	image, err := oci.ParseImage(name)
+	if err != nil || image.Digest.IsZero() {
+		return swarmView{}, statusLifetime, errBadName
+	}
+	image = image.ByDigest()
+
+	current := d.revision.Load()
 	l, _, _ := d.images(ctx, who)
-	if !slices.ContainsFunc(l.Images, func(i imageapi.Image) bool { return i.Name == image }) {
-		return imageapi.Swarm{}, statusLifetime, errNoImage
+	if !slices.ContainsFunc(l.Images, func(i imageapi.Image) bool { return i.Name.ByDigest() == image }) {
+		return swarmView{}, statusLifetime, errNoImage
 	}
 
 	c, ok := d.swarms.Get(image)
@@ -133,18 +157,18 @@ func (d *Dashboard) swarm(ctx context.Context, who viewer, image oci.Image) (ima
 		d.swarms.Set(image, c)
 	}
 
-	layers, lifetime, err := c.layers.get(func() (imageapi.Swarm, time.Duration, error) {
+	layers, lifetime, err := c.layers.get(current, func() (imageapi.Swarm, time.Duration, error) {
 		ctx, cancel := context.WithTimeout(ctx, collectTimeout)
 		defer cancel()
 		s, err := d.deps.Images.Layers(ctx, image)
 		return s, d.scaled(listLifetime), err // cache briefly, because a host may pull another platform later
 	})
 	if err != nil {
-		return layers, lifetime, err
+		return swarmView{}, lifetime, err
 	}
 
-	return c.hosts.get(func() (imageapi.Swarm, time.Duration, error) {
-		s := d.deps.Images.Watch(ctx, layers)
+	return c.hosts.get(current, func() (swarmView, time.Duration, error) {
+		s := newSwarmView(d.deps.Images.Watch(ctx, layers))
 		for _, h := range s.Hosts {
 			if slices.ContainsFunc(h.Layers, func(l imageapi.LayerProgress) bool { return l.Receiving }) {
 				return s, d.scaled(swarmLifetime), nil

@@ -1,4 +1,4 @@
-// Package dashboard serves the farm's web UI and the server-sent events that update it.
+// Package dashboard serves the farm's web UI and the events that update it.
 //
 // Start with [Dashboard.Mount]. A [Dashboard] collects data only while a client is connected, and shares the data among
 // all clients. It is safe for concurrent use.
@@ -13,9 +13,9 @@ import (
 	"net/http"
 	"path"
 	"sync"
+	"sync/atomic"
 	"time"
 
-	"github.com/pullonce/pullonce/internal/admin/adminapi"
 	"github.com/pullonce/pullonce/internal/admin/adminserver"
 	"github.com/pullonce/pullonce/internal/imageapi"
 	"github.com/pullonce/pullonce/internal/oci"
@@ -36,6 +36,7 @@ const maxStreams = 32
 // Images describes the images of the whole farm. rollout.Operator implements it.
 type Images interface {
 	List(ctx context.Context, q imageapi.Request) (imageapi.Result, error)
+	Deployments() map[oci.Image]time.Time
 	Layers(ctx context.Context, image oci.Image) (imageapi.Swarm, error)
 	Watch(ctx context.Context, layers imageapi.Swarm) imageapi.Swarm
 }
@@ -55,22 +56,35 @@ type Dashboard struct {
 	closed  chan struct{}
 	closing sync.Once
 
-	status      cached[*adminapi.FarmStatus]
-	all, public cached[imageapi.Listing]
+	revision atomic.Pointer[revision]
+	pulled   atomic.Pointer[pulledImage] // nil until notePulls has found a deployment
+
+	status      cached[statusView]
+	all, public cached[listView]
 	swarms      *lru.Cache[oci.Image, *cachedSwarm]
 	isPublic    *lru.Cache[oci.Image, bool]
 }
 
 // New returns a Dashboard.
 func New(deps Deps) *Dashboard {
-	return &Dashboard{
+	d := &Dashboard{
 		deps:     deps,
 		streams:  make(chan struct{}, maxStreams),
 		closed:   make(chan struct{}),
 		swarms:   lru.New[oci.Image, *cachedSwarm](maxStreams, time.Hour),
 		isPublic: lru.New[oci.Image, bool](imageapi.MaxListed, time.Minute),
 	}
+	d.revision.Store(newRevision())
+	return d
 }
+
+// A revision identifies the period between two calls to Refresh. Cached data is valid for only one revision.
+type revision struct{ ended chan struct{} }
+
+func newRevision() *revision { return &revision{ended: make(chan struct{})} }
+
+// Refresh discards the cached data, and makes the open pages show the current state. It does not block.
+func (d *Dashboard) Refresh() { close(d.revision.Swap(newRevision()).ended) }
 
 // Mount registers the dashboard's static files and /v1/events with api.
 func (d *Dashboard) Mount(api *adminserver.Handler) {

@@ -1,8 +1,12 @@
 package dashboard_test
 
 import (
+	"bufio"
 	"context"
+	"encoding/hex"
+	"io"
 	"log/slog"
+	"net"
 	"net/http"
 	"net/http/httptest"
 	"strings"
@@ -22,8 +26,8 @@ import (
 
 const token, local = "0123456789abcdef", "127.0.0.1:1"
 
-// farm is a fake backend that counts calls to List. It lists one public and one private image, both pinned. The private
-// image's name also appears in the KeepRules and Blocks fields of the result.
+// farm is a fake backend that counts calls to List. It lists a public, a private and a blocked public image, all
+// pinned. The private image is the latest deployment, and its name also appears in KeepRules and Blocks.
 type farm struct {
 	adminserver.Farm
 	listCalls atomic.Int64
@@ -42,21 +46,32 @@ func (*farm) GatherStatus(context.Context, []member.Member) map[string]adminapi.
 
 func (*farm) MissingHosts(context.Context) adminapi.MissingHosts { return adminapi.MissingHosts{} }
 
+func (*farm) CatalogStatus() adminapi.CatalogStatus { return adminapi.CatalogStatus{} }
+
+func (*farm) Deployments() map[oci.Image]time.Time {
+	return map[oci.Image]time.Time{imageAt("team/secret").ByDigest(): time.Now()}
+}
+
+func imageAt(path string) oci.Image {
+	repository := oci.Repository{Upstream: oci.DockerHub, Path: path}
+	return oci.Image{Repository: repository, Tag: "1", Digest: oci.FromBytes("sha256", []byte(path))}
+}
+
 func (*farm) Layers(_ context.Context, image oci.Image) (imageapi.Swarm, error) {
 	return imageapi.Swarm{Image: image}, nil
 }
 
 func (f *farm) List(context.Context, imageapi.Request) (r imageapi.Result, _ error) {
 	f.listCalls.Add(1)
-	for _, path := range []string{"team/open", "team/secret"} {
-		name := oci.Image{Repository: oci.Repository{Upstream: oci.DockerHub, Path: path}, Tag: "1"}
+	for _, path := range []string{"team/open", "team/secret", "team/blocked"} {
+		name := imageAt(path)
 		r.Images = append(r.Images, imageapi.Image{Name: name})
 		r.Pins = append(r.Pins, imageapi.Pin{Name: name})
 	}
 
 	secret := r.Images[1].Name
 	r.KeepRules = []imageapi.Keep{{Name: secret.String()}}
-	r.Blocks = []imageapi.Block{{Reason: "a flaw in " + secret.String()}}
+	r.Blocks = []imageapi.Block{{Digest: r.Images[2].Name.Digest, Reason: "a flaw in " + secret.String()}}
 	return r, nil
 }
 
@@ -67,21 +82,55 @@ func serve(f *farm, lifetime time.Duration) http.Handler {
 	api := adminserver.New(cfg, nil, nil, slog.New(slog.DiscardHandler))
 
 	d := dashboard.New(dashboard.Deps{Farm: f, Images: f, IsPublic: func(_ context.Context, i oci.Image) bool {
-		return i.Repository.Path == "team/open"
+		return i.Repository.Path != "team/secret"
 	}})
 	d.Mount(api)
 	time.AfterFunc(lifetime, d.Close)
 	return api
 }
 
-// events requests the event stream for the private image team/secret and returns the response when the stream ends.
-func events(api http.Handler, from, authorization string) *httptest.ResponseRecorder {
-	w := httptest.NewRecorder()
+// A recorder is a ResponseRecorder that can also record a WebSocket.
+type recorder struct {
+	*httptest.ResponseRecorder
+	disconnects bool // the client disconnects after the handshake
+	copying     sync.WaitGroup
+}
+
+func (r *recorder) Hijack() (net.Conn, *bufio.ReadWriter, error) {
+	r.Code = http.StatusSwitchingProtocols
+	client, server := net.Pipe()
+	r.copying.Go(func() {
+		defer func() { _ = client.Close() }()
+		if r.disconnects {
+			_, _ = client.Read(make([]byte, 1024))
+		} else {
+			_, _ = io.Copy(r.Body, client)
+		}
+	})
+	return server, bufio.NewReadWriter(bufio.NewReader(server), bufio.NewWriter(server)), nil
+}
+
+// subscription returns a browser's request for the events about the private image.
+func subscription(from, secret string) *http.Request {
 	r := httptest.NewRequest(http.MethodGet,
-		"http://localhost/v1/events?images=true&image=docker.io/team/secret:1", nil)
+		"http://localhost/v1/events?images=true&image="+imageAt("team/secret").String(), nil)
 	r.RemoteAddr = from
-	r.Header.Set("Authorization", authorization)
+	r.Header.Set("Origin", "http://localhost")
+	r.Header.Set("Connection", "Upgrade")
+	r.Header.Set("Upgrade", "websocket")
+	r.Header.Set("Sec-WebSocket-Version", "13")
+	r.Header.Set("Sec-WebSocket-Key", "AAAAAAAAAAAAAAAAAAAAAA==")
+	if secret != "" {
+		r.Header.Set("Sec-WebSocket-Protocol", "pullonce, bearer."+hex.EncodeToString([]byte(secret)))
+	}
+	return r
+}
+
+// events sends r, and returns the response when the stream ends.
+func events(api http.Handler, r *http.Request) *recorder {
+	w := &recorder{ResponseRecorder: httptest.NewRecorder()}
 	api.ServeHTTP(w, r)
+	w.copying.Wait()
 	return w
 }
 
@@ -91,19 +140,20 @@ func TestEventStreamOmitsUnauthorizedImages(t *testing.T) {
 
 		var clients sync.WaitGroup
 		for _, c := range []struct {
-			from, authorization  string
-			status, open, secret int
+			from, token                   string
+			status, open, secret, blocked int
 		}{
-			{local, "Bearer " + token, 200, 2, 5},
-			{local, "", 200, 2, 0},
-			{local, "Bearer wrong", 401, 0, 0},
-			{"192.0.2.1:1", "", 200, 0, 0},
-			{"192.0.2.1:1", "Bearer " + token, 403, 0, 0},
+			{local, token, 101, 2, 7, 2},
+			{local, "", 101, 3, 0, 0},
+			{local, "wrong", 401, 0, 0, 0},
+			{"192.0.2.1:1", "", 101, 0, 0, 0},
+			{"192.0.2.1:1", token, 403, 0, 0, 0},
 		} {
 			clients.Go(func() {
-				w := events(api, c.from, c.authorization)
-				if body := w.Body.String(); w.Code != c.status ||
-					strings.Count(body, "team/open") != c.open || strings.Count(body, "team/secret") != c.secret {
+				w := events(api, subscription(c.from, c.token))
+				body := w.Body.String()
+				if w.Code != c.status || strings.Count(body, "team/open") != c.open ||
+					strings.Count(body, "team/secret") != c.secret || strings.Count(body, "team/blocked") != c.blocked {
 					t.Errorf("GET /v1/events = %d %s; want the status code and image name counts of test case %+v",
 						w.Code, body, c)
 				}
@@ -114,6 +164,17 @@ func TestEventStreamOmitsUnauthorizedImages(t *testing.T) {
 	})
 }
 
+// Browsers let any site open a WebSocket, and leave the check to the server.
+func TestEventStreamRejectsOtherOrigins(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		r := subscription(local, "")
+		r.Header.Set("Origin", "http://other.example")
+		if w := events(serve(&farm{}, time.Second), r); w.Code != http.StatusForbidden {
+			t.Errorf("WebSocket from another origin got status %d; want 403", w.Code)
+		}
+	})
+}
+
 func TestEventStreamLimitsClientsAndSharesResults(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := &farm{}
@@ -121,11 +182,11 @@ func TestEventStreamLimitsClientsAndSharesResults(t *testing.T) {
 
 		var clients sync.WaitGroup
 		for range 32 {
-			clients.Go(func() { events(api, local, "") })
+			clients.Go(func() { events(api, subscription(local, "")) })
 		}
 		synctest.Wait()
 
-		if w := events(api, local, ""); w.Code != http.StatusServiceUnavailable {
+		if w := events(api, subscription(local, "")); w.Code != http.StatusServiceUnavailable {
 			t.Errorf("request beyond the limit of 32 clients got status %d; want 503", w.Code)
 		}
 
@@ -140,12 +201,11 @@ func TestEventStreamReusesResultsAfterClientDisconnects(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := &farm{}
 		api := serve(f, time.Second)
-		ctx, cancel := context.WithCancel(t.Context())
-		cancel()
 
 		for range 5 {
-			api.ServeHTTP(httptest.NewRecorder(),
-				httptest.NewRequestWithContext(ctx, http.MethodGet, "http://localhost/v1/events?images=true", nil))
+			w := &recorder{ResponseRecorder: httptest.NewRecorder(), disconnects: true}
+			api.ServeHTTP(w, subscription(local, ""))
+			w.copying.Wait()
 		}
 
 		if got := f.listCalls.Load(); got != 1 {

@@ -3,18 +3,33 @@ package dashboard
 import (
 	"context"
 	"encoding/json"
-	"fmt"
 	"net/http"
 	"net/netip"
+	"slices"
+	"strings"
 	"sync"
 	"time"
 
+	"golang.org/x/net/websocket"
+
 	"github.com/pullonce/pullonce/internal/admin/adminapi"
-	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// writeTimeout is how long a client may take to receive an event.
-const writeTimeout = 30 * time.Second
+const (
+	// protocol is the WebSocket subprotocol of the event stream.
+	protocol = "pullonce"
+	// writeTimeout is how long a client may take to receive an event.
+	writeTimeout = 30 * time.Second
+	// refreshInterval limits how often a series of changes makes a stream query the farm. See also Dashboard.scaled.
+	refreshInterval = 500 * time.Millisecond
+)
+
+// An event is one WebSocket message.
+type event struct {
+	Name string          `json:"name"`
+	Data json.RawMessage `json:"data"`
+	Sent time.Time       `json:"sent"` // lets the page set deadlines by the node's clock
+}
 
 // A viewer is a client's access level, which determines the images that it can see.
 type viewer int
@@ -30,7 +45,7 @@ type topic func(context.Context) (data any, next time.Duration, err error)
 
 // topics returns the topics that r subscribes to, keyed by event name. "status" is always included, whereas "images"
 // and "swarm" are selected by query parameters.
-func (d *Dashboard) topics(r *http.Request, operator bool) (map[string]topic, error) {
+func (d *Dashboard) topics(r *http.Request, operator bool) map[string]topic {
 	who := remoteViewer
 	if operator {
 		who = operatorViewer
@@ -46,28 +61,19 @@ func (d *Dashboard) topics(r *http.Request, operator bool) (map[string]topic, er
 	}
 
 	if name := r.URL.Query().Get("image"); name != "" {
-		image, err := oci.ParseImage(name)
-		if err != nil {
-			return nil, &adminapi.Error{
-				Status:  http.StatusBadRequest,
-				Code:    "bad_request",
-				Message: "invalid 'image' parameter: use an image name listed in this stream's 'images' event",
-			}
-		}
-		topics["swarm"] = func(ctx context.Context) (any, time.Duration, error) { return d.swarm(ctx, who, image) }
+		topics["swarm"] = func(ctx context.Context) (any, time.Duration, error) { return d.swarm(ctx, who, name) }
 	}
 
-	return topics, nil
+	return topics
 }
 
-// serveEvents sends server-sent events until the client disconnects or the Dashboard is closed. The events include
-// private images only if operator is set.
+// serveEvents sends events over a WebSocket until the client disconnects or the Dashboard is closed. The events include
+// private images only if operator is set. Server-sent events are no option, because a browser opens at most six HTTP
+// connections to a node, and each tab would occupy one.
+//
+// A browser does not tell a page why its WebSocket was rejected. An ordinary request therefore undergoes the same
+// checks, and gets an empty response if it passes them.
 func (d *Dashboard) serveEvents(w http.ResponseWriter, r *http.Request, operator bool) error {
-	topics, err := d.topics(r, operator)
-	if err != nil {
-		return err
-	}
-
 	select {
 	case d.streams <- struct{}{}:
 		defer func() { <-d.streams }()
@@ -79,15 +85,27 @@ func (d *Dashboard) serveEvents(w http.ResponseWriter, r *http.Request, operator
 		}
 	}
 
-	w.Header().Set("Content-Type", "text/event-stream")
-	if r.Method != http.MethodHead {
-		d.stream(r.Context(), w, topics)
+	if !strings.EqualFold(r.Header.Get("Upgrade"), "websocket") {
+		return nil
 	}
+
+	websocket.Server{
+		Handshake: selectProtocol,
+		Handler:   func(conn *websocket.Conn) { d.stream(r.Context(), conn, d.topics(r, operator)) },
+	}.ServeHTTP(w, r)
 	return nil
 }
 
-// stream writes the events of all topics to w. It returns when ctx is done, a write fails, or the Dashboard is closed.
-func (d *Dashboard) stream(ctx context.Context, w http.ResponseWriter, topics map[string]topic) {
+// selectProtocol ensures that the response does not repeat the subprotocol that carries the admin token. Package
+// adminserver has already checked the token and the origin.
+func selectProtocol(c *websocket.Config, _ *http.Request) error {
+	c.Protocol = slices.DeleteFunc(c.Protocol, func(offered string) bool { return offered != protocol })
+	return nil
+}
+
+// stream sends the events of all topics. It returns when the client disconnects, a write fails, or the Dashboard is
+// closed.
+func (d *Dashboard) stream(ctx context.Context, conn *websocket.Conn, topics map[string]topic) {
 	// Do not cancel queries when this client disconnects, because other clients share their results.
 	queries, abort := context.WithCancel(context.WithoutCancel(ctx))
 	defer abort()
@@ -104,17 +122,23 @@ func (d *Dashboard) stream(ctx context.Context, w http.ResponseWriter, topics ma
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 
-	events := make(chan []byte)
-	out := http.NewResponseController(w)
+	defer func() { _ = conn.SetDeadline(time.Now()) }() // interrupts the read below
+	group.Go(func() {
+		_, _ = conn.Read(make([]byte, 1)) // clients send nothing until they disconnect
+		cancel()
+	})
+
+	events := make(chan event)
 	for name, t := range topics {
-		group.Go(func() { t.run(queries, ctx.Done(), name, events) })
+		group.Go(func() { d.poll(queries, ctx.Done(), name, t, events) })
 	}
 
 	for {
 		select {
-		case event := <-events:
-			_ = out.SetWriteDeadline(time.Now().Add(writeTimeout)) // not supported by test recorders
-			if _, err := w.Write(event); err != nil || out.Flush() != nil {
+		case e := <-events:
+			e.Sent = time.Now()
+			_ = conn.SetWriteDeadline(e.Sent.Add(writeTimeout))
+			if websocket.JSON.Send(conn, e) != nil {
 				return
 			}
 		case <-ctx.Done():
@@ -125,10 +149,11 @@ func (d *Dashboard) stream(ctx context.Context, w http.ResponseWriter, topics ma
 	}
 }
 
-// run polls the topic until done is closed, and writes each result to the events channel as a server-sent event. If a
-// poll fails, the event's data is a JSON object with a single "error" field.
-func (t topic) run(ctx context.Context, done <-chan struct{}, name string, events chan<- []byte) {
+// poll sends the topic's result to the events channel whenever it has expired or Refresh was called, until done is
+// closed. If the topic fails, the event's data is a JSON object with a single "error" field.
+func (d *Dashboard) poll(ctx context.Context, done <-chan struct{}, name string, t topic, events chan<- event) {
 	for {
+		current := d.revision.Load()
 		var raw []byte
 		data, next, err := t(ctx)
 		if err == nil {
@@ -138,14 +163,23 @@ func (t topic) run(ctx context.Context, done <-chan struct{}, name string, event
 			raw, _ = json.Marshal(map[string]string{"error": err.Error()})
 		}
 
+		earliest := time.After(d.scaled(refreshInterval))
 		select {
-		case events <- fmt.Appendf(nil, "event: %s\ndata: %s\n\n", name, raw):
+		case events <- event{Name: name, Data: raw}:
 		case <-done:
 			return
 		}
 
 		select {
 		case <-time.After(next):
+			continue
+		case <-current.ended:
+		case <-done:
+			return
+		}
+
+		select {
+		case <-earliest:
 		case <-done:
 			return
 		}

@@ -1,33 +1,46 @@
 package farmtest
 
 import (
-	"bufio"
 	"encoding/json"
 	"net/http"
-	"strings"
 	"testing"
 	"time"
+
+	"golang.org/x/net/websocket"
 
 	"github.com/pullonce/pullonce/internal/imageapi"
 	"github.com/pullonce/pullonce/test/testfarm"
 )
 
-// lockedImagesPage returns the images that the dashboard shows to a local user who has no admin token.
-func lockedImagesPage(t *testing.T, n *testfarm.Node) (page imageapi.Listing) {
+// firstEvent subscribes to the dashboard's events at one of n's addresses, and returns the data of the first event with
+// the given name.
+func firstEvent[T any](t *testing.T, n *testfarm.Node, network, address, query, name string) (data T) {
 	t.Helper()
-	r, err := n.Client().Get("http://127.0.0.1:5080/v1/events?images=true")
+	conn, err := n.Host.DialContext(t.Context(), network, address)
 	testfarm.NoError(t, err)
-	defer func() { _ = r.Body.Close() }()
+	defer func() { _ = conn.Close() }()
+	testfarm.NoError(t, conn.SetDeadline(time.Now().Add(time.Minute)))
 
-	lines := bufio.NewScanner(r.Body)
-	for lines.Scan() {
-		if lines.Text() == "event: images" && lines.Scan() {
-			testfarm.NoError(t, json.Unmarshal([]byte(strings.TrimPrefix(lines.Text(), "data: ")), &page))
-			return page
-		}
+	cfg, err := websocket.NewConfig("ws://localhost/v1/events?"+query, "http://localhost")
+	testfarm.NoError(t, err)
+	events, err := websocket.NewClient(cfg, conn)
+	testfarm.NoError(t, err)
+
+	var event struct {
+		Name string
+		Data json.RawMessage
 	}
-	t.Fatalf("event stream (status %s) closed before an images event arrived: %v", r.Status, lines.Err())
-	return page
+	for event.Name != name {
+		testfarm.NoError(t, websocket.JSON.Receive(events, &event))
+	}
+	testfarm.NoError(t, json.Unmarshal(event.Data, &data))
+	return data
+}
+
+// lockedImagesPage returns the images that the dashboard shows to a local user who has no admin token.
+func lockedImagesPage(t *testing.T, n *testfarm.Node) imageapi.Listing {
+	t.Helper()
+	return firstEvent[imageapi.Listing](t, n, "tcp", "127.0.0.1:5080", "images=true", "images")
 }
 
 // Without the admin token, the dashboard lists public images and hides private images (P6). It does not contact the

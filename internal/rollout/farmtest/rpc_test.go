@@ -1,14 +1,10 @@
 package farmtest
 
 import (
-	"bufio"
 	"context"
-	"encoding/json"
-	"net"
 	"net/http"
 	"net/url"
 	"slices"
-	"strings"
 	"testing"
 	"time"
 
@@ -57,30 +53,9 @@ func TestGarbageCollectionOnFollowerAppliesRetention(t *testing.T) {
 
 // firstSwarmEvent subscribes to the dashboard events on n's admin socket, and returns the first report of each host's
 // download progress for the named image.
-func firstSwarmEvent(t *testing.T, n *testfarm.Node, name string) (swarm imageapi.Swarm) {
+func firstSwarmEvent(t *testing.T, n *testfarm.Node, name string) imageapi.Swarm {
 	t.Helper()
-	client := &http.Client{Timeout: time.Minute, Transport: &http.Transport{
-		DialContext: func(ctx context.Context, _, _ string) (net.Conn, error) {
-			return n.Host.DialContext(ctx, "unix", n.Config.AdminSocket)
-		},
-	}}
-
-	q, err := http.NewRequestWithContext(t.Context(), http.MethodGet,
-		"http://localhost/v1/events?image="+url.QueryEscape(name), nil)
-	testfarm.NoError(t, err)
-	r, err := client.Do(q)
-	testfarm.NoError(t, err)
-	defer func() { _ = r.Body.Close() }()
-
-	lines := bufio.NewScanner(r.Body)
-	for lines.Scan() {
-		if lines.Text() == "event: swarm" && lines.Scan() {
-			testfarm.NoError(t, json.Unmarshal([]byte(strings.TrimPrefix(lines.Text(), "data: ")), &swarm))
-			return swarm
-		}
-	}
-	t.Fatalf("event stream (status %s) closed before a swarm event arrived: %v", r.Status, lines.Err())
-	return swarm
+	return firstEvent[imageapi.Swarm](t, n, "unix", n.Config.AdminSocket, "image="+url.QueryEscape(name), "swarm")
 }
 
 func TestDashboardShowsProgressOnAllHosts(t *testing.T) {

@@ -1,19 +1,12 @@
 // The page that says what is wrong and what to do.
 import { html } from 'htm/preact';
 import { ago, clock, count } from './format.js';
-import { foldWarnings, problemText, rebootRisks, runbook, sharedAdvice } from './model.js';
+import { Reboot } from './maintenance.js';
+import { foldWarnings, problemText, runbook, sharedAdvice } from './model.js';
 import { Badge, Empty, HostLink, Paged, Table, prose } from './parts.js';
-import { hostName, status, useDocument } from './state.js';
+import { hostName, offline, status } from './state.js';
 
-// Reboot says what a reboot of a member would break.
-export function Reboot({ member, catalog }) {
-  if (!catalog?.voters) return html`<p class="muted">The catalog status is not known yet.</p>`;
-  const risks = rebootRisks(member, status.value, catalog);
-  if (risks.length) return risks.map(text => html`<p class="cause bad">${text}</p>`);
-  return html`<p>${member.node ? 'Other hosts can continue to pull and push images.' : 'This host is not responding. If it is already down, rebooting it causes no further disruption.'}</p>`;
-}
-
-function Alarm({ warning: w, catalog }) {
+function Alarm({ warning: w }) {
   const member = status.value.members.find(m => m.id === w.member), tone = w.degrades ? 'bad' : 'warn';
   return html`<section class="card alarm ${tone}">
     <div class="row"><span><${Badge} tone=${tone}>${w.degrades ? 'alarm' : 'notice'}<//> on ${member ? html`<${HostLink} id=${member.id} />` : 'the farm'}</span>
@@ -21,7 +14,7 @@ function Alarm({ warning: w, catalog }) {
     <h2>${prose(problemText(w))}</h2>
     <div class="pair">
       <div><h3>What to do</h3><p>${prose(w.advice)}</p><small>For details, see <code>${runbook(status.value)}#${w.kind}</code></small></div>
-      ${member && html`<div><h3>If you reboot ${hostName(member.id)}</h3><${Reboot} member=${member} catalog=${catalog} /></div>`}
+      ${member && html`<div><h3>If you reboot ${hostName(member.id)}</h3><${Reboot} member=${member} /></div>`}
     </div></section>`;
 }
 
@@ -42,8 +35,8 @@ function Group({ warnings }) {
 }
 
 export function Alarms() {
-  const { warnings } = status.value, catalog = useDocument('catalog');
-  const card = group => (group.length > 1 ? html`<${Group} key=${group[0].kind + group[0].degrades} warnings=${group} />` : html`<${Alarm} warning=${group[0]} catalog=${catalog} />`);
-  return html`<h1>Alarms</h1>${!warnings.length && html`<${Empty}>Nothing needs your attention.<//>`}
+  const { warnings } = status.value;
+  const card = group => (group.length > 1 ? html`<${Group} key=${group[0].kind + group[0].degrades} warnings=${group} />` : html`<${Alarm} warning=${group[0]} />`);
+  return html`<h1>Alarms</h1>${!warnings.length && html`<${Empty}>${offline.value ? 'Alarms are unknown while this page is disconnected.' : 'Nothing needs your attention.'}<//>`}
     <${Paged} rows=${foldWarnings(warnings, 5)} text=${group => group.map(describe).join(' ')}>${shown => shown.map(card)}<//>`;
 }

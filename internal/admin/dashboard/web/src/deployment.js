@@ -1,9 +1,12 @@
 // The page that shows how one image spreads through the farm.
 import { html } from 'htm/preact';
-import { bytes, count, duration, percent, rate, shortDigest, shortName, someOf, sum } from './format.js';
+import { bytes, count, duration, percent, rate, shortDigest, someOf, sum } from './format.js';
+import { BlockedNotice } from './imagestate.js';
 import { NoImages } from './lists.js';
 import { UPSTREAM, deployment, graph, rollout } from './model.js';
-import { Card, HostLink, Legend, Paged, Pending, Pin, Stat, Table, Bar } from './parts.js';
+import { findImage, hostLabels } from './names.js';
+import { Card, HostLink, Legend, Paged, Pending, Stat, Table, Bar } from './parts.js';
+import { DeploymentHeading, IncompleteFigures } from './selection.js';
 import { hostName, images, status, swarms, watched } from './state.js';
 
 const toneOf = h => (h.slow || h.error ? 'bad' : h.state === 'ready' ? 'good' : 'peer');
@@ -27,7 +30,7 @@ function Picture({ hosts, upstream }) {
     const angle = (2 * Math.PI * i) / nodes.length;
     return [n.id, nodes.length > 1 ? { x: 222 * Math.sin(angle), y: -205 * Math.cos(angle) } : { x: 0, y: 0 }];
   }));
-  const label = n => (n.label ?? hostName(n.id)).replace(/^(.{7}).{2,}(.{6})$/, '$1…$2');
+  const labels = hostLabels(nodes.map(n => n.name ?? n.id)), label = n => n.label ?? labels[nodes.indexOf(n)];
   return html`<svg class="swarm" viewBox="-280 -262 560 524" role="img" aria-label="Diagram of image transfers between hosts. The host list provides the same information.">
     ${['peer', 'upstream'].map(tone => html`<marker id=${tone} class=${tone} markerUnits="userSpaceOnUse" overflow="visible" orient="auto"><path d="M0,-4.5 8,0 0,4.5" /></marker>`)}
     ${edges.sort((a, b) => b.key.localeCompare(a.key)).map(e => {
@@ -77,7 +80,7 @@ function Containers({ swarm }) {
 function Progress({ swarm }) {
   const hosts = deployment(swarm, swarms.value[0], status.value), receiving = hosts.filter(h => h.state === 'receiving');
   const whole = receiving.filter(h => !h.partly), [last] = [...(whole.length ? whole : receiving)].sort((a, b) => b.left - a.left);
-  const fetched = sum(hosts, h => h.from_upstream ?? 0), shared = sum(hosts, h => sum(h.sources, s => s.bytes)) - fetched;
+  const fetched = swarm.upstream_bytes, shared = swarm.peer_bytes, amount = n => `${swarm.unrecorded ? 'at least ' : ''}${bytes(n)}`;
   const late = sum(hosts, h => toneOf(h) === 'bad');
   const layers = swarm.layers.map((l, i) => ({
     ...l, done: sum(swarm.hosts, h => h.layers?.[i].bytes === l.size), receiving: sum(swarm.hosts, h => !!h.layers?.[i].receiving),
@@ -86,9 +89,10 @@ function Progress({ swarm }) {
     <div class="stats">
       <${Stat} label="Hosts ready" value="${sum(hosts, h => h.state === 'ready')} of ${hosts.length}" note="${receiving.length} receiving${late > 0 ? `, ${late} slow or failing` : ''}" />
       <${Stat} label="Time left" value=${Number.isFinite(last?.left) ? duration(last.left) : '–'} note=${last ? `until ${hostName(last.id)} has all layers` : 'no downloads in progress'} />
-      <${Stat} label="From the upstream" value=${bytes(fetched)} note="for an image of ${bytes(hosts[0].total)}" />
-      <${Stat} label="Shared between hosts" value=${bytes(shared)} note="${percent(shared / (shared + fetched))} of all data transferred" />
+      <${Stat} label="From the upstream" value=${amount(fetched)} note="for an image of ${bytes(hosts[0].total)}" />
+      <${Stat} label="Shared between hosts" value=${amount(shared)} note="${percent(shared / (shared + fetched))} of ${swarm.unrecorded ? 'the recorded transfers' : 'all data transferred'}" />
     </div>
+    <${IncompleteFigures} ids=${swarm.unrecorded} />
     <${Containers} swarm=${swarm} />
     <div class="pair">
       <${Card} title="Swarm" aside=${html`<${Legend} items=${{ upstream: 'from the upstream', peer: 'from another host' }} />`}>
@@ -105,8 +109,7 @@ function Progress({ swarm }) {
 export function Deployment() {
   const name = watched.value, swarm = swarms.value.at(-1), list = images.value;
   if (!name) return html`<h1>Deployment</h1><${NoImages} />`;
-  return html`
-    <div class="row"><div class="row"><h1>${shortName(name)}</h1><code class="muted">${shortDigest(name)}</code>${list && html`<${Pin} name=${name} pins=${list.pins} />`}</div>
-      ${list?.images && html`<a href="#images">Choose from ${count(list.images.length, 'image')}</a>`}</div>
-    ${swarm?.hosts ? html`<${Progress} swarm=${swarm} />` : html`<${Pending} of=${swarm} />`}`;
+  const image = findImage(list?.images ?? [], name), heading = html`<${DeploymentHeading} name=${name} image=${image} list=${list} />`;
+  if (image?.state.blocked) return html`${heading}<${BlockedNotice} state=${image.state} />${swarm?.hosts && html`<${Containers} swarm=${swarm} />`}`;
+  return html`${heading}${swarm?.hosts && list ? html`<${Progress} swarm=${swarm} />` : html`<${Pending} of=${swarm} />`}`;
 }

@@ -12,9 +12,6 @@ export const tagOf = name => name.split('@')[0];
 export const shortName = name => tagOf(name).replace(/^docker\.io\/(library\/)?/, '');
 export const shortDigest = (name = '') => name.split(':').at(-1).slice(0, 12);
 
-const catalogStates = { no_quorum: 'no quorum', lost: 'catalog lost', waiting: 'waiting for a catalog', replica_failed: 'replica failed' };
-export const catalogState = state => catalogStates[state] ?? state;
-
 export function bytes(n = 0) {
   let unit = 0;
   for (; Math.abs(n) >= 1023.5 && unit < 5; unit++) n /= 1024;

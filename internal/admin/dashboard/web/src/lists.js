@@ -1,9 +1,11 @@
 // The pages for hosts, images and the catalog.
 import { html } from 'htm/preact';
-import { Reboot } from './alarms.js';
-import { ago, bytes, catalogState, count, duration, shortDigest, shortName, someOf } from './format.js';
+import { Change, ServerOnly } from './changes.js';
+import { ago, bytes, count, duration, shortDigest, shortName, someOf } from './format.js';
+import { ImageBadges, Rules, searchText } from './imagestate.js';
+import { DrainButton, DrainStatus, Reboot } from './maintenance.js';
 import { served } from './model.js';
-import { Badge, Bar, Card, Change, Empty, HostLink, Pending, Pin, Stat, Table, prose } from './parts.js';
+import { Badge, Bar, Card, Empty, HostLink, Pending, Stat, Table, prose } from './parts.js';
 import { byName, hostName, images, link, params, status, useDocument } from './state.js';
 
 const stateOf = m => (m.node?.drain?.drained ? 'drained' : (m.node?.state ?? (m.state === 'gone' ? 'gone' : 'no response')));
@@ -11,19 +13,21 @@ const roleOf = m => (m.server ? 'server' : 'agent');
 const State = ({ member }) => html`<${Badge} tone=${{ active: 'good', gone: 'bad', 'no response': 'bad' }[stateOf(member)] ?? 'warn'}>${stateOf(member)}<//>`;
 
 function Host({ member: m }) {
-  const n = m.node, catalog = useDocument('catalog');
+  const n = m.node;
   return html`
     <div class="row"><div class="row"><h1>${hostName(m.id)}</h1><${State} member=${m} />
-      ${n && html`<${Change} verb=${n.drain ? 'Resume' : 'Drain'} what=${hostName(m.id)} path="nodes/drain?${new URLSearchParams({ id: m.id, cancel: !!n.drain })}" />`}
+      <${DrainButton} member=${m} />
       ${m.state === 'gone' && html`<${Change} verb="Forget" what=${hostName(m.id)} path="nodes/remove?${new URLSearchParams({ id: m.id })}" />`}</div>
       <a href=${link('pulls', { node: m.id })}>View pulls on this host</a></div>
-    <p class="muted">${[roleOf(m), m.id, m.peer_address, m.zone, m.version, n && `up for ${duration(n.uptime_seconds)}`, m.error, n?.drain?.waiting].filter(Boolean).join(' · ')}</p>
+    <p class="muted">${[roleOf(m), m.id, m.peer_address, m.zone, m.version, n && `up for ${duration(n.uptime_seconds)}`, m.error].filter(Boolean).join(' · ')}</p>
+    ${n && html`<${DrainStatus} member=${m} />`}
+    ${m.id !== status.value.self && html`<${ServerOnly} action="drain or forget another host" />`}
     ${n && html`<div class="stats">
       <${Stat} label="Cache" value=${bytes(n.store.bytes)} note=${n.store.free_bytes >= 0 && `${bytes(n.store.free_bytes)} free on disk`} />
       <${Stat} label="Served to the engine" value=${bytes(served(n))} note="since the node started" />
       <${Stat} label="Sent to other hosts" value=${bytes(n.peers.bytes_sent)} note="${bytes(n.peers.bytes_received)} received" />
-      <${Stat} label="From upstreams" value=${bytes(n.upstream.bytes_received)} note=${count(n.upstream.requests, 'request')} /></div>`}
-    <${Card} title="If you reboot this host"><${Reboot} member=${m} catalog=${catalog} /><//>`;
+      <${Stat} label="From upstreams" value=${bytes(n.upstream.bytes_received)} note="${count(n.upstream.requests, 'request')} since the node started" /></div>`}
+    <${Card} title="If you reboot this host"><${Reboot} member=${m} /><//>`;
 }
 
 // Census sums up a farm whose table is too long to read.
@@ -54,14 +58,14 @@ export function Hosts() {
     Address: m => m.peer_address,
     Cache: ifResponded(({ store }) => html`${bytes(store.bytes)}${store.max_bytes > 0 && html` <small>of ${bytes(store.budget_bytes)}</small>
       <${Bar} parts=${{ disk: store.bytes }} total=${Math.max(store.budget_bytes, store.bytes)} />`}`),
-    Served: ifResponded(n => bytes(served(n))), 'From upstreams': ifResponded(n => bytes(n.upstream.bytes_received)),
+    Served: ifResponded(n => bytes(n.savings.total.served_bytes)), 'From upstreams': ifResponded(n => bytes(n.savings.total.upstream_bytes)),
     'Last request': ifResponded(n => ago(n.last_engine_request, s.collected_at)),
   }} /><//>`;
 }
 
 // gaps says what a list of images lacks.
 const gaps = list => [
-  list.hidden && `Unlock to see ${count(list.hidden, 'private image')}.`, list.without_hosted && 'Hosted images are not shown because the catalog is unavailable.',
+  list.hidden && `Unlock to see ${count(list.hidden, 'private or blocked image')}.`, list.without_hosted && 'Hosted images are not shown because the catalog is unavailable.',
   list.failed && `${count(list.failed.length, 'host')} did not respond.`, list.truncated && 'The list is truncated because there are too many images.',
 ].filter(Boolean).join(' ');
 
@@ -70,20 +74,20 @@ export const NoImages = () => (!images.value || images.value.error ? html`<${Pen
 
 export function Images() {
   const list = images.value, { members } = status.value.totals;
-  if (!list?.images) return html`<h1>Images</h1><${NoImages} />`;
-  return html`<h1>Images</h1><${Card}><${Table} rows=${list.images} text=${i => i.name} columns=${{
+  if (!list?.images) return html`<h1>Images</h1><${NoImages} /><${Rules} list=${list} />`;
+  return html`<h1>Images</h1><${Card}><${Table} rows=${list.images} text=${searchText} columns=${{
     Image: i => html`<a href=${link('deployment', { image: i.name })}>${shortName(i.name)}</a>`,
     Digest: i => html`<code>${shortDigest(i.name)}</code>`, Size: i => bytes(i.bytes),
     Hosts: ({ hosts = [], receiving = 0 }) => html`${hosts.length} of ${members}${receiving > 0 && `, ${receiving} receiving`}
       <${Bar} parts=${{ good: hosts.length, peer: receiving }} total=${members} />`,
-    State: i => html`<div class="tags"><${Badge}>${i.kind}<//>${i.warm_until && html`<${Badge} tone="warn">warm<//>`}<${Pin} name=${i.name} pins=${list.pins} /></div>`,
-  }} /><//><p class="muted">${gaps(list)}</p>`;
+    State: i => html`<${ImageBadges} image=${i} />`,
+  }} /><//><p class="muted">${gaps(list)}</p><${ServerOnly} action="pin or unpin a tag" /><${Rules} list=${list} />`;
 }
 
 export function Catalog() {
-  const c = useDocument('catalog'), { hosted } = status.value;
+  const c = useDocument('catalog'), { hosted, catalog_state } = status.value;
   if (!c?.voters) return html`<h1>Catalog</h1><${Pending} of=${c} />`;
-  return html`<div><h1>Catalog</h1><p class="muted">The catalog stores hosted tags, pins, users and the host list on the servers. Status on this node: ${catalogState(c.state)}.</p></div>
+  return html`<div><h1>Catalog</h1><p class="muted">The catalog stores hosted tags, pins, users and the host list on the servers. Status on this node: ${catalog_state}.</p></div>
     ${c.degraded && html`<p class="card alarm bad">${prose(c.advice || c.problem)}</p>`}
     <div class="stats">
       <${Stat} label="Leader" value=${c.leader ? hostName(c.leader) : 'none'} note="term ${c.term}, log entry ${c.commit}" />

@@ -1,6 +1,8 @@
 // Conclusions from the documents of the API. Nothing here needs a browser.
 import { count, rate, sum } from './format.js';
 
+export const collator = new Intl.Collator('en', { numeric: true });
+
 // No node has these IDs.
 export const UPSTREAM = ' upstream', OTHERS = ' others';
 
@@ -47,13 +49,14 @@ function causeOf(host, node) {
 export function deployment(swarm, before, status) {
   const comparable = before.layers.length === swarm.layers.length;
   const old = new Map(comparable ? before.hosts.map(h => [h.id, h]) : []), nodes = new Map(status.members.map(m => [m.id, m.node]));
-  const hosts = swarm.hosts.map(h => progressOf(swarm, h, old.get(h.id), secondsBetween(before.at, swarm.at)));
+  const names = new Map(status.members.map(m => [m.id, m.name]));
+  const hosts = swarm.hosts.map(h => progressOf(swarm, { ...h, name: names.get(h.id) || h.id }, old.get(h.id), secondsBetween(before.at, swarm.at)));
   const pulling = hosts.filter(h => h.state === 'ready' || (h.state === 'receiving' && !h.partly));
   const median = pulling.map(h => h.share).sort((a, b) => a - b)[pulling.length >> 1];
   const isSlow = h => (median > 0.2 && h.share < 0.7 * median) || (median === 1 && h.left > 10);
   for (const h of pulling.filter(isSlow)) h.slow = causeOf(h, nodes.get(h.id));
-  const rank = h => (h.slow ? 0 : h.error ? 1 : { receiving: 2, ready: 3, idle: 4 }[h.state]);
-  return hosts.sort((a, b) => rank(a) - rank(b));
+  const rank = h => (h.slow ? 0 : h.error ? 1 : { receiving: 2, ready: 3, idle: 4, silent: 5 }[h.state]);
+  return hosts.sort((a, b) => rank(a) - rank(b) || collator.compare(a.name, b.name));
 }
 
 // rollout returns the hosts with p2pengine in groups by the digests that their containers run. The groups without the digest of
@@ -73,7 +76,7 @@ export function rollout(swarm) {
 // graph returns up to `most` hosts, one entry for all others, and the bytes that have passed between them.
 export function graph(hosts, most) {
   const all = hosts.length <= most ? hosts : [...hosts.filter(h => h.state !== 'silent'), ...hosts.filter(h => h.state === 'silent')];
-  const nodes = all.slice(0, most).sort((a, b) => a.id.localeCompare(b.id, 'en', { numeric: true })), rest = all.slice(most);
+  const nodes = all.slice(0, most).sort((a, b) => collator.compare(a.name, b.name)), rest = all.slice(most);
   const shown = new Set([UPSTREAM, ...nodes.map(h => h.id)]), edges = new Map();
   if (rest.length) nodes.push({ id: OTHERS, label: count(rest.length, 'other'), share: sum(rest, h => h.share) / rest.length, state: 'group' });
   for (const h of hosts) {
@@ -83,33 +86,6 @@ export function graph(hosts, most) {
     }
   }
   return { nodes, edges: [...edges.values()] };
-}
-
-// rebootRisks returns what would break if a member were rebooted now. catalog is the response of /v1/catalog.
-export function rebootRisks(member, status, catalog) {
-  const { node } = member, others = status.members.filter(m => m.node && m !== member);
-  const resolves = m => m.egress && m.server;
-  const hosts = node?.hosted?.blobs > 0 && !node.drain?.drained;
-  return [
-    catalog.voters.some(v => v.node === member.id && v.alive) && catalog.failure_tolerance < 1 && 'The catalog would have no quorum, so pushes and pin changes would fail.',
-    hosts && (status.hosted.copies < 2 || status.hosted.at_risk_blobs > 0 || !others.some(m => m.server)) &&
-      'Some hosted images may have no other reachable replica.',
-    node && others.length && resolves(member) && !others.some(resolves) && 'The farm would be unable to resolve tags, because no other server has internet access.',
-    node?.hosted?.uploads && `${count(node.hosted.uploads, 'upload')} to this host would be interrupted.`,
-    node?.swarms.fetching && `${count(node.swarms.fetching, 'download')} on this host would be interrupted.`,
-  ].filter(Boolean);
-}
-
-// headline returns the verdict that p2pctl status prints first. The Alarms page has the details.
-export function headline({ summary, degraded, warnings }) {
-  if (!warnings.length) return summary;
-  return degraded ? 'The farm needs attention.' : 'The farm works.';
-}
-
-// problemCounts counts warnings and notices separately, as p2pctl status does.
-export function problemCounts(warnings) {
-  const notices = warnings.filter(w => !w.degrades).length;
-  return [[warnings.length - notices, 'warning'], [notices, 'notice']].filter(([n]) => n).map(([n, noun]) => count(n, noun)).join(' and ');
 }
 
 // problemText returns a warning as a sentence. The text about an unreachable host has no subject of its own.

@@ -3,9 +3,9 @@ import { html } from 'htm/preact';
 import { useEffect, useRef } from 'preact/hooks';
 import uPlot from 'uplot';
 import { bytes, clock, count, percent, rate } from './format.js';
-import { headline, problemCounts, served } from './model.js';
+import { served } from './model.js';
 import { Bar, Card, Legend, Stat, prose } from './parts.js';
-import { rates, status } from './state.js';
+import { offline, rates, status } from './state.js';
 
 function Chart() {
   const box = useRef();
@@ -36,19 +36,19 @@ const Amount = ({ label, tone, value, total }) => html`<div class="amount">
 const scope = 'Only pulls through Pullonce are counted.';
 
 export function Overview() {
-  const s = status.value, { total, today, since } = s.savings, [, pulled, fetched] = rates.value.at(-1) ?? [];
+  const s = status.value, { total, since } = s.savings, [, pulled, fetched] = rates.value.at(-1) ?? [];
   const [quota] = s.members.map(m => m.node?.upstream.upstreams?.['docker.io']).filter(u => u?.rate_limit > 0 && u.rate_remaining >= 0)
     .sort((a, b) => a.rate_remaining - b.rate_remaining);
   const most = Math.max(total.served_bytes, total.upstream_bytes);
   return html`
-    <div><h1 class="health ${s.degraded ? 'bad' : 'good'}">${prose(headline(s))}</h1>
+    <div><h1 class="health ${offline.value ? 'wait' : s.degraded ? 'bad' : 'good'}">${offline.value ? "The farm's health is unknown." : prose(s.verdict)}</h1>
       <p class="muted">${s.totals.answered} of ${count(s.totals.members, 'host')} responding · ${bytes(s.totals.bytes)} cached
-        ${s.warnings.length > 0 && html` · <a href="#alarms">${problemCounts(s.warnings)}</a>`}</p></div>
+        ${s.warnings.length > 0 && html` · <a href="#alarms">${s.problems}</a>`}</p></div>
     ${s.coverage && html`<${Card} title="Which pulls use the farm"><div>${s.coverage.map(line => html`<p>${line}</p>`)}</div><//>`}
     <div class="stats">
-      <${Stat} label="Total traffic saved" value=${bytes(total.saved_bytes)} note=${since && `since ${clock(since)}`} />
-      <${Stat} label="Traffic saved today" value=${bytes(today.saved_bytes)} note="since 00:00 UTC" />
-      <${Stat} label="Served from within the farm" value=${most ? percent(Math.max(0, total.saved_bytes) / most) : '–'} note="of the data pulled through Pullonce" />
+      <${Stat} label="Total traffic saved" value=${bytes(s.saved_total)} note=${since && `since ${clock(since)}`} />
+      <${Stat} label="Traffic saved today" value=${bytes(s.saved_today)} note="since 00:00 UTC" />
+      <${Stat} label="Served from within the farm" value=${most ? percent(s.saved_total / most) : '–'} note="of the data pulled through Pullonce" />
       <${Stat} label="Docker Hub quota" value=${quota?.rate_remaining ?? '–'} note=${quota ? `of ${quota.rate_limit} pulls left` : 'no limit reported'} />
     </div>
     <div class="pair">
@@ -57,7 +57,7 @@ export function Overview() {
         <${Amount} label="With Pullonce" tone="upstream" value=${total.upstream_bytes} total=${most} />
         <p class="muted">${scope}</p>
         ${!most && html`<p class="muted">No images have been pulled yet. Run <code>p2pctl setup docker</code>, then pull an image.</p>`}
-        ${most > 0 && total.saved_bytes <= 0 && html`<p class="muted">Savings begin when a second host pulls the same image.</p>`}
+        ${most > 0 && !s.saved_total && html`<p class="muted">Savings begin when a second host pulls the same image.</p>`}
       <//>
       <${Card} title="Data served to engines, by source" aside=${html`<small>since the nodes started</small>`}>
         ${Object.entries({ disk: 'Local cache, including prefetched layers', peer: 'Other hosts', upstream: 'Upstream, downloaded on demand' }).map(([source, label]) => html`

@@ -2,10 +2,10 @@
 import { html } from 'htm/preact';
 import { ago, bytes, clock, rate, shortDigest, shortName, sum } from './format.js';
 import { Badge, Bar, Card, Empty, Legend, Pending, Table } from './parts.js';
-import { byName, hostName, link, params, status, useDocument } from './state.js';
+import { byName, hostName, link, params, status, token, useDocument } from './state.js';
 
 const sources = { disk: 'local cache', peer: 'other hosts', upstream: 'upstream' };
-const nameOf = pull => shortName(pull.image) || 'private image';
+const nameOf = pull => shortName(pull.image) || 'name hidden';
 const sizeOf = pull => sum(Object.values(pull.bytes));
 const seconds = s => (s < 1 ? `${Math.round(1000 * s)} ms` : `${s.toFixed(1)} s`);
 const Result = ({ of }) => html`<${Badge} tone=${{ ok: 'good', running: 'peer', cancelled: 'warn' }[of.result] ?? 'bad'}>${of.result}<//>`;
@@ -36,10 +36,11 @@ export function Pulls() {
   return html`
     <div class="row"><h1>Pulls</h1><label>Host <select value=${node} onChange=${e => { location.hash = link('pulls', { node: e.target.value }); }}>
       ${[...s.members].sort(byName).map(m => html`<option key=${m.id} value=${m.id}>${hostName(m.id)}</option>`)}</select></label></div>
-    ${!response?.pulls ? html`<${Pending} of=${response} />` : !response.pulls.length ? html`<${Empty}>No pulls since this node started.<//>` : html`
+    ${!response?.pulls ? html`<${Pending} of=${response} />` : !response.pulls.length ? html`<${Empty}>${id ? `Pull ${id} is not among the recent pulls on ${hostName(node)}. See the node's log for older pulls.` : 'No pulls since this node started.'}<//>` : html`
       <${Card} title="Recent pulls" aside=${html`<${Legend} items=${sources} />`}><${Table} rows=${response.pulls} text=${p => `${p.id} ${p.image}`} columns=${{
         Image: p => html`<a href=${link('pulls', { node, id: p.id })}>${nameOf(p)}</a>`, Result: p => html`<${Result} of=${p} />`,
         Started: p => ago(p.started, s.collected_at), Took: p => seconds(p.seconds), Engine: p => p.engine,
         Size: p => html`${bytes(sizeOf(p))}<${Bar} parts=${p.bytes} total=${sizeOf(p)} />`,
-      }} /><//>`}`;
+      }} /><//>`}
+    ${!token.value && response?.pulls?.some(p => !p.image) && html`<p class="muted">A locked page shows only the names of images that are known to be public.</p>`}`;
 }

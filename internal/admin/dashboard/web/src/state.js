@@ -1,7 +1,9 @@
 // The state of the page, and the connection to the node.
 import { computed, effect, signal } from '@preact/signals';
 import { useEffect, useRef, useState } from 'preact/hooks';
-import { linkRates } from './model.js';
+import { images, status } from './documents.js';
+import { collator, linkRates } from './model.js';
+import { receiveEvents } from './socket.js';
 
 const hash = signal(location.hash), visible = signal(!document.hidden);
 addEventListener('hashchange', () => { hash.value = location.hash; });
@@ -10,29 +12,26 @@ document.addEventListener('visibilitychange', () => { visible.value = !document.
 export const page = computed(() => hash.value.slice(1).split('?')[0] || 'overview');
 export const params = computed(() => Object.fromEntries(new URLSearchParams(hash.value.split('?')[1])));
 export const link = (name, query) => `#${name}?${new URLSearchParams(query)}`;
-export const token = signal(''), offline = signal(''), status = signal(), images = signal();
+export const token = signal(''), offline = signal('');
+export { images, status };
 export const swarms = signal([]); // the latest events, the oldest first
 export const rates = signal([]); // of [time, to engines, from upstreams]
 
 // hostName returns what people call the host with that ID.
 const names = computed(() => new Map(status.value?.members.map(m => [m.id, m.name])));
 export const hostName = id => names.value.get(id) || id.trim();
-const collator = new Intl.Collator('en', { numeric: true });
 export const byName = (a, b) => collator.compare(hostName(a.id), hostName(b.id));
 
-// watched is the image of the deployment page. Without a choice, it changes only to an image that more hosts receive.
-let busiest;
-export const watched = computed(() => {
-  const score = i => 4 * (i.receiving ?? 0) + 2 * (i.name === busiest) + !!i.warm_until;
-  busiest = images.value?.images?.reduce((a, b) => ((score(b) - score(a) || b.bytes - a.bytes) > 0 ? b : a)).name;
-  return params.value.image ?? busiest;
-});
+// watched is the image of the deployment page. Without a choice, it is the latest deployment.
+export const watched = computed(() => params.value.image || images.value?.latest);
 
-// request returns the response of the API. It throws the API's message for an error.
+// request returns the response of the API. For an error response, it throws the API's message and status.
 export async function request(path, options, secret = token.peek()) {
-  const response = await fetch(`v1/${path}`, { ...options, headers: secret ? { Authorization: `Bearer ${secret}` } : {} });
-  if (!response.ok) throw new Error((await response.json()).error.message);
-  return response;
+  const headers = { ...options?.headers, ...(secret && { Authorization: `Bearer ${secret}` }) };
+  const response = await fetch(`v1/${path}`, { ...options, headers }).catch(() => { throw new Error('the node is not responding'); });
+  if (response.ok) return response;
+  const message = await response.json().then(r => r.error.message).catch(() => `unexpected response with status ${response.status}`);
+  throw Object.assign(new Error(message), { status: response.status });
 }
 
 // useDocument returns the response to a GET, { error }, or undefined before the first response. It repeats the request after each status event.
@@ -51,7 +50,7 @@ export function useDocument(path) {
 }
 
 const handlers = {
-  images(data) { images.value = data; },
+  images(data) { images.value = { ...data, images: data.images?.map((image, i) => ({ ...image, state: data.states[i] })) }; },
   swarm(data) { swarms.value = [...swarms.value.filter(s => s.image === data.image).slice(-8), data]; },
   status(data) {
     if (data.error) throw new Error(data.error);
@@ -62,19 +61,16 @@ const handlers = {
   },
 };
 
-// listen handles events until the stream ends. EventSource cannot send the admin token. A silent node must not look healthy.
+// listen handles events until the stream ends. A silent node must not look healthy.
 async function listen(query, abort) {
   const watch = () => setTimeout(() => { offline.value = 'timed out waiting for data'; }, 20_000 + 30 * (status.peek()?.members.length ?? 0));
   let timer = watch();
   try {
-    const reader = (await request(`events?${query}`, { signal: abort })).body.pipeThrough(new TextDecoderStream()).getReader();
-    for (let rest = '', chunk; !(chunk = await reader.read()).done && !abort.aborted;) {
-      const events = (rest + chunk.value).split('\n\n');
-      rest = events.pop();
-      for (const [, name, data] of events.map(e => e.match(/^event: (\w+)\ndata: (.*)/s))) handlers[name]?.(JSON.parse(data));
+    await receiveEvents(query, token.peek(), abort, (name, data) => {
+      handlers[name]?.(data);
       clearTimeout(timer);
       [timer, offline.value] = [watch(), ''];
-    }
+    });
   } finally {
     clearTimeout(timer);
   }
@@ -84,8 +80,11 @@ async function listen(query, abort) {
 // can listen on its port, and would get the admin token.
 async function follow(query, abort) {
   while (!abort.aborted) {
-    const reason = await listen(query, abort).then(() => 'the connection was closed', e => e.message);
-    if (!abort.aborted) [offline.value, token.value] = [reason, ''];
+    const failure = await listen(query, abort).catch(e => e.message);
+    if (abort.aborted) return;
+    [offline.value, token.value] = [failure ?? (offline.peek() || 'the connection was closed'), ''];
+    // A browser does not reveal why a WebSocket failed, but an ordinary request does.
+    await request('events', { signal: abort }).catch(e => { if (!abort.aborted) offline.value = e.message; });
     await new Promise(resolve => setTimeout(resolve, 2000));
   }
 }

@@ -4,8 +4,8 @@ import { setTimeout as sleep } from 'node:timers/promises';
 import { promisify } from 'node:util';
 import { chromium } from 'playwright-core';
 
-const PATIENCE = 180_000; // for a very busy machine
-export const { hub, nodes, tokenService } = JSON.parse(process.env.FARM);
+export const PATIENCE = Number(process.env.PATIENCE ?? 180_000); // for a very busy machine
+export const { control, hub, nodes, programs, tokenService } = JSON.parse(process.env.FARM);
 export const browser = await chromium.launch({
   executablePath: process.env.CHROMIUM ?? execSync('command -v chromium').toString().trim(), timeout: PATIENCE, args: ['--disable-gpu', '--disable-quic'],
 });
@@ -66,7 +66,7 @@ export async function inEachLook(page, f, looks = [[390, 'dark'], [390, 'light']
 }
 
 // pretendLargeFarm replaces the events of a page by those of 1,000 hosts, and returns the image that they receive. 20 hosts are gone, and
-// 200 have a full disk. That stream ends at once.
+// 200 have a full disk. That stream ends after these events.
 export async function pretendLargeFarm(page) {
   const status = JSON.parse(await get(`${nodes[0].admin}/v1/status`)), ids = Array.from({ length: 1000 }, (_, i) => `host-${i}`);
   const template = status.members.find(m => m.node), isGone = i => i % 50 === 7, size = 2 ** 28;
@@ -79,13 +79,21 @@ export async function pretendLargeFarm(page) {
   ];
   Object.assign(status, { members, warnings, self: ids[0], degraded: true, summary: 'The farm needs attention: host-7 is gone.' });
   status.coverage = ['On 979 hosts such as host-0, Docker is set up to use the farm only for public Docker Hub images.', 'On host-3, Podman is not set up to use the farm.'];
+  Object.assign(status, { verdict: 'The farm needs attention.', problems: '20 warnings and 200 notices', saved_total: 0, saved_today: 0 });
   Object.assign(status.totals, { members: 1000, answered: 980 });
   const hosts = ids.map((id, i) => {
     const bytes = size * (i % 100 === 3 ? 0.125 : Math.min(1, 0.75 + (i % 4) / 8)), pieces = '9'.repeat(8 * bytes / size).padEnd(8, '0');
     return isGone(i) ? { id, error: 'is gone' } : { id, layers: [{ bytes, receiving: true, pieces }], from_peers: { [ids.at(i - 1)]: bytes } };
   });
-  const swarm = { image: 'docker.io/large:1', at: status.collected_at, layers: [{ digest: 'sha256:0', size }], platforms: [[0]], hosts };
-  const body = Object.entries({ status, swarm }).map(([name, data]) => `event: ${name}\ndata: ${JSON.stringify(data)}\n\n`).join('');
-  await page.route(/v1\/events/, route => route.fulfill({ body }));
+  const swarm = { image: 'docker.io/large:1', at: status.collected_at, layers: [{ digest: 'sha256:0', size }], platforms: [[0]], hosts, upstream_bytes: 0, peer_bytes: 900 * size };
+  const events = Object.entries({ status, images: { hidden: 0 }, swarm }).map(([name, data]) => JSON.stringify({ name, data, sent: status.collected_at }));
+  let pretending = true;
+  await page.routeWebSocket(/v1\/events/, socket => {
+    if (!pretending) return socket.connectToServer();
+    for (const event of events) socket.send(event);
+    socket.close();
+  });
+  page.stopPretending = () => { pretending = false; };
+  await page.reload(); // the route applies only to new documents
   return swarm.image;
 }

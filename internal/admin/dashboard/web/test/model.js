@@ -1,7 +1,7 @@
 import assert from 'node:assert/strict';
 import test from 'node:test';
 import { bytes, sum } from '../src/format.js';
-import { OTHERS, deployment, foldWarnings, graph, headline, linkRates, problemCounts, problemText, rebootRisks, rollout, runbook, sharedAdvice } from '../src/model.js';
+import { OTHERS, deployment, foldWarnings, graph, linkRates, problemText, rollout, runbook, sharedAdvice } from '../src/model.js';
 
 const time = second => new Date(1000 * second).toISOString();
 const swarm = (second, slowBytes) => ({
@@ -45,13 +45,6 @@ test('a restart does not count as traffic', () => {
   assert.deepEqual(linkRates(status(0, 'x', 10), status(2, 'y', 0)), [0, 0]);
 });
 
-test('a reboot breaks the quorum only when no voter may fail', () => {
-  const member = { id: 'a', node: { swarms: {} } };
-  const risks = tolerance => rebootRisks(member, { members: [member] }, { failure_tolerance: tolerance, voters: [{ node: 'a', alive: true }] });
-  assert.deepEqual(risks(1), []);
-  assert.match(risks(0)[0], /no quorum/);
-});
-
 test('many warnings of one kind about hosts are one group', () => {
   const warnings = [['disk', 'a'], ['disk', 'b'], ['disk', 'c'], ['clock', 'a'], ['clock', 'b'], ...Array(3).fill(['trust', ''])];
   assert.deepEqual(foldWarnings(warnings.map(([kind, member]) => ({ kind, member })), 2).map(group => group.length), [3, 1, 1, 1, 1, 1]);
@@ -60,15 +53,6 @@ test('many warnings of one kind about hosts are one group', () => {
 test('runbook returns a URL only for pods', () => {
   assert.match(runbook({ members: [{}, { node: { in_pod: true } }] }), /^https:/);
   assert.match(runbook({ members: [{}, { node: {} }] }), /^\/usr\/share/);
-});
-
-test('headline omits the advice, and problemCounts separates notices from warnings', () => {
-  const summary = 'The farm needs attention: a is gone; check its network.', [warning, notice] = [{ degrades: true }, { degrades: false }];
-  assert.equal(headline({ summary, degraded: true, warnings: [warning] }), 'The farm needs attention.');
-  assert.equal(headline({ summary, degraded: false, warnings: [notice] }), 'The farm works.');
-  assert.equal(headline({ summary: 'All is well.', warnings: [] }), 'All is well.');
-  assert.equal(problemCounts([warning, notice, notice]), '1 warning and 2 notices');
-  assert.equal(problemCounts([notice]), '1 notice');
 });
 
 test('problemText names an unreachable host', () => {

@@ -112,6 +112,7 @@ async function aLostHostIsAnAlarm() {
 
 async function aLargeFarmStaysUsable() {
   await page.goto(`/#deployment?image=${await pretendLargeFarm(page)}`);
+  await page.evaluate(axe.source);
   await see('988 others');
   await seeCount('.hosts li', 50);
   await see('No connection to this node');
@@ -131,7 +132,7 @@ async function aLargeFarmStaysUsable() {
   await page.goto('/#overview');
   await see('On host-3, Podman is not set up to use the farm.');
   await see('Only pulls through Pullonce are counted.');
-  await page.unrouteAll({ behavior: 'ignoreErrors' });
+  page.stopPretending();
 }
 
 // aBrokenStreamLocksThePage kills the node while the page is hidden, and listens on its port as another user could.
@@ -152,6 +153,7 @@ async function aBrokenStreamLocksThePage() {
     await eventually(() => once(stranger.listen(port, hostname), 'listening'));
     const [[request]] = await Promise.all([once(stranger, 'request'), setHidden(false)]);
     assert.equal(request.headers.authorization, undefined);
+    assert.doesNotMatch(request.headers['sec-websocket-protocol'] ?? '', /bearer/);
   } finally {
     stranger.close().closeAllConnections();
   }

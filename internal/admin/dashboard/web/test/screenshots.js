@@ -47,7 +47,6 @@ await shoot('alarms');
 await open('Hosts');
 await page.getByRole('link', { name: 'web-2' }).first().click();
 await page.getByText('If you reboot this host').waitFor();
-await page.getByText('not known yet').waitFor({ state: 'detached' });
 await shoot('host');
 await page.goto(`/#deployment?image=${await pretendLargeFarm(page)}`);
 await page.getByText('988 others').waitFor();

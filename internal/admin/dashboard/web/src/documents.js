@@ -1,0 +1,8 @@
+// @ts-check
+// The data of the latest events. Each signal is undefined until its first event arrives.
+import { signal } from '@preact/signals';
+
+/** @import { Listing, Status } from './types.js' */
+
+export const status = signal(/** @type {Status | undefined} */ (undefined));
+export const images = signal(/** @type {Listing | undefined} */ (undefined));

@@ -1,0 +1,130 @@
+// Tests a farm of 14 hosts with long names. It must run in a network namespace that has the address REMOTE_ADDRESS.
+import assert from 'node:assert/strict';
+import { mkdir, writeFile } from 'node:fs/promises';
+import test from 'node:test';
+import { setTimeout as sleep } from 'node:timers/promises';
+import { eventually, nodes, pull } from '../farm.js';
+import { runContainer } from './docker.js';
+import {
+  button, cacheImage, card, enterToken, open, openUnlocked, p2pctl, publish, restartNode, row, short, shows, stat,
+} from './tools.js';
+
+const MiB = 2 ** 20;
+
+test('a deployment on more than 12 hosts', async () => {
+  const output = await p2pctl('warm', 'shop/api:2.4', '--wait', '100%');
+  const page = await open('deployment');
+  await shows(stat(page, 'Hosts ready'), output.match(/(\d+ of \d+) hosts ready/)[1]);
+
+  const names = nodes.map(node => node.name);
+  assert.deepEqual(await page.locator('.hosts li a').allInnerTexts(), names);
+
+  const labels = await page.locator('.node:not(.upstream) .name').allTextContents();
+  const shown = names.slice(0, 12).map(name => name.split('.')[0]);
+  assert.deepEqual(labels, [...shown, `${nodes.length - 12} others`]);
+});
+
+test('long names fit the window', async () => {
+  const repository = `shop/${'a-very-long-name-'.repeat(10)}app`;
+  await publish(repository, '1', MiB);
+  await pull([nodes[0]], repository, '1');
+
+  const page = await open('images');
+  const linesOf = element => {
+    const range = document.createRange();
+    range.selectNodeContents(element);
+    return range.getClientRects().length;
+  };
+  for (const width of [1440, 900]) {
+    await page.setViewportSize({ width, height: 900 });
+    for (const cell of ['[data-label=Size]', 'code']) {
+      assert.equal(await row(page, 'long-name').locator(cell).evaluate(linesOf), 1, `lines of ${cell} at ${width}px`);
+    }
+  }
+
+  await page.setViewportSize({ width: 320, height: 900 });
+  await page.goto('/#pulls');
+  await page.getByText('Recent pulls').waitFor();
+  assert(await page.evaluate(() => document.documentElement.scrollWidth <= innerWidth), 'the list of pulls overflows');
+});
+
+test('a delayed action fails instead of running late', async () => {
+  const tag = await cacheImage('delayed/app');
+  await p2pctl('pin', tag);
+  const page = await openUnlocked('images');
+  await page.route('**/v1/images/unpin', async route => {
+    const deadline = Date.parse(route.request().headers()['pullonce-deadline']);
+    await sleep(Math.max(0, deadline - Date.now()) + 100);
+    await route.continue();
+  });
+
+  await button(page, `Unpin ${tag}`).click();
+  await shows(page.getByRole('status'), 'failed', 'nothing was changed');
+  assert.match(await p2pctl('image', 'ls'), /delayed\/app:1 .* pinned/);
+});
+
+test('running containers are those of p2pctl image inspect', async t => {
+  const digests = [];
+  for (const node of nodes.slice(3, 5)) {
+    const digest = await publish('shop/running', '1', MiB);
+    await p2pctl('warm', 'shop/running:1', '--wait', '100%');
+    await runContainer(t, node, `shop/running@${digest}`);
+    digests.push(digest);
+  }
+
+  const page = await open('deployment');
+  for (const [i, version] of ['different version', 'selected version'].entries()) {
+    const [digest, host] = [short(digests[i]), nodes[3 + i].name];
+    await eventually(async () => {
+      assert.match(await p2pctl('image', 'inspect', 'shop/running:1'), new RegExp(`^${digest} .* ${host}$`, 'm'));
+    });
+    await shows(row(card(page, 'Running containers'), digest), version, host);
+  }
+});
+
+test('the pulls that use the farm are those of p2pctl status', async () => {
+  for (const [index, isSetUp] of [[5, true], [6, false]]) {
+    const { dir, registry } = nodes[index];
+    await mkdir(`${dir}/certs.d/docker.io`, { recursive: true });
+    if (isSetUp) {
+      const hosts = `[host."${registry}"]\ncapabilities = ["pull", "resolve"]\n`;
+      await writeFile(`${dir}/certs.d/docker.io/hosts.toml`, hosts);
+    }
+    await restartNode(index, `P2PCTL_HOSTS_DIR=${dir}/certs.d`);
+  }
+
+  const lines = (await p2pctl('status')).match(/^On .*, containerd is .*/gm);
+  assert.equal(lines.length, 2, lines.join('\n'));
+  await shows(card(await open('overview'), 'Which pulls use the farm'), ...lines);
+});
+
+test('another host sees no image names, and cannot unlock the page', async () => {
+  const address = `${process.env.REMOTE_ADDRESS}:5080`;
+  const digest = await publish('shop/hidden', '1', MiB);
+  await restartNode(1, `P2PD_ADMIN_LISTEN=${address}`);
+  await pull([nodes[1]], 'shop/hidden', '1');
+  await p2pctl('warm', 'shop/hidden:1', '--keep');
+  await p2pctl('pin', 'shop/hidden:1');
+
+  const page = await open('overview', { admin: `http://${address}` });
+  const events = [];
+  page.on('websocket', socket => socket.on('framereceived', frame => events.push(frame.payload)));
+  await page.reload();
+  await shows(page.locator('main'), `${nodes.length} of ${nodes.length} hosts responding`);
+
+  const expected = {
+    images: 'private or blocked images',
+    pulls: 'name hidden',
+    [`deployment?image=docker.io/shop/hidden@${digest}`]: 'requires the admin token',
+  };
+  for (const [hash, text] of Object.entries(expected)) {
+    await page.goto(`/#${hash}`);
+    await shows(page.locator('main'), text);
+  }
+  assert.match(events.join(), /"name":"images"/);
+  assert.doesNotMatch(events.join(), /shop\//);
+
+  await button(page, 'Unlock').click();
+  await enterToken(page, nodes[1].token);
+  await shows(page.locator('dialog [role=alert]'), "only allowed from the node's own host");
+});

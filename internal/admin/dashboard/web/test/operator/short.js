@@ -1,0 +1,3 @@
+// Runs the tests that share one farm of three servers and two agents.
+import './agreement.js';
+import './failures.js';

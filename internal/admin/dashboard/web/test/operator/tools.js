@@ -1,0 +1,115 @@
+// What an operator does in these tests: run p2pctl, restart nodes, publish images, and read the dashboard.
+import assert from 'node:assert/strict';
+import { execFile } from 'node:child_process';
+import { after, afterEach } from 'node:test';
+import { browser, control, eventually, hub, newPage, nodes, programs, pull } from '../farm.js';
+
+const scriptErrors = [];
+
+afterEach(async () => {
+  await Promise.all(browser.contexts().map(context => context.close()));
+  assert.deepEqual(scriptErrors.splice(0), []);
+});
+after(() => browser.close());
+
+/** Runs p2pctl on the first server, and returns its exit code and all of its output. */
+export function tryP2pctl(...args) {
+  const env = { ...process.env, P2PCTL_ADDRESS: nodes[0].socket };
+  return new Promise(resolve => {
+    execFile(`${programs}/p2pctl`, args, { env }, (error, stdout, stderr) => {
+      resolve({ code: error?.code ?? 0, stdout, output: stdout + stderr });
+    });
+  });
+}
+
+/** Returns the standard output of p2pctl. It repeats a failed command, because a busy farm can lose its leader. */
+export function p2pctl(...args) {
+  const degraded = 3;
+  return eventually(async () => {
+    const { code, stdout, output } = await tryP2pctl(...args);
+    assert([0, degraded].includes(code), `p2pctl ${args.join(' ')} exited with ${code}: ${output}`);
+    return stdout;
+  });
+}
+
+export async function farmStatus() {
+  return JSON.parse(await p2pctl('status', '-o', 'json'));
+}
+
+/** Returns the status of the node with this index, as p2pctl reports it. */
+export async function memberOf(index) {
+  const { members } = await farmStatus();
+  return members.find(member => member.name === nodes[index].name);
+}
+
+async function send(method, url, body) {
+  const response = await fetch(url, { method, body: JSON.stringify(body) });
+  const text = await response.text();
+  assert(response.ok, `${method} ${url}: ${text}`);
+  return text;
+}
+
+export const stopNode = node => send('POST', `${control}/stop`, { node });
+export const startNode = (node, ...env) => send('POST', `${control}/start`, { node, env });
+
+export async function restartNode(node, ...env) {
+  await stopNode(node);
+  await startNode(node, ...env);
+}
+
+/** Points a tag at the upstream to a new image with layers of these sizes, and returns its digest. */
+export const publish = (repository, tag, ...sizes) => send('POST', `${control}/publish`, { repository, tag, sizes });
+
+/** Publishes an image, pulls it on the first node, and returns the name of its tag. */
+export async function cacheImage(repository) {
+  await publish(repository, '1', 4096);
+  await pull([nodes[0]], repository, '1');
+  return `docker.io/${repository}:1`;
+}
+
+export const addFault = fault => send('POST', `${hub}/hub/fault`, fault);
+export const clearFaults = () => send('DELETE', `${hub}/hub/fault`);
+
+/** Returns the digits of a digest that both the page and p2pctl show. */
+export const short = digest => digest.slice('sha256:'.length).slice(0, 12);
+
+/** Opens a node's dashboard in a new browser profile. The page accepts all confirmations. */
+export async function open(hash, node = nodes[0]) {
+  const page = await newPage({ baseURL: node.admin });
+  page.on('pageerror', error => scriptErrors.push(error.stack));
+  page.on('dialog', dialog => dialog.accept());
+  await page.goto(`/#${hash}`);
+  return page;
+}
+
+export async function enterToken(page, token) {
+  await page.getByLabel('Admin token').fill(token);
+  await page.keyboard.press('Enter');
+}
+
+export async function unlock(page, node = nodes[0]) {
+  await button(page, 'Unlock').click();
+  await enterToken(page, node.token);
+  await button(page, 'Lock').waitFor();
+}
+
+export async function openUnlocked(hash, node = nodes[0]) {
+  const page = await open(hash, node);
+  await unlock(page, node);
+  return page;
+}
+
+export const button = (page, name) => page.getByRole('button', { name, exact: true });
+export const stat = (page, label) => page.locator('.stat', { has: page.getByText(label, { exact: true }) });
+export const card = (page, title) => page.locator('.card', { has: page.getByRole('heading', { name: title }) });
+export const row = (page, text) => page.locator('tbody tr', { hasText: text }).first();
+
+/** Waits until an element contains all of the texts, in any case. */
+export function shows(locator, ...texts) {
+  return eventually(async () => {
+    const actual = (await locator.allInnerTexts()).join('\n');
+    for (const text of texts) {
+      assert(actual.toLowerCase().includes(text.toLowerCase()), `the page shows "${actual}"; want "${text}"`);
+    }
+  });
+}
