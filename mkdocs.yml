@@ -51,7 +51,6 @@ nav:
   - Operations:
       - Upgrades and reboots: docs/upgrade.md
       - Monitoring: docs/monitoring.md
-      - Dashboard: docs/dashboard.md
       - docs/security.md
       - Failures: docs/failures.md
       - docs/troubleshooting.md
