@@ -47,9 +47,13 @@ type OS struct {
 	Cluster ClusterDNS
 }
 
-// Listen implements Network.
+// Listen implements Network. Accepted connections inherit the socket options that control sets.
 func (OS) Listen(ctx context.Context, network, address string, control Control) (net.Listener, error) {
-	return (&net.ListenConfig{Control: control}).Listen(ctx, network, address)
+	config := net.ListenConfig{Control: control}
+	// Go listens with Multipath TCP by default. Linux accepts TCP options on such a listener, but does not pass them on
+	// to its ordinary TCP connections.
+	config.SetMultipathTCP(false)
+	return config.Listen(ctx, network, address)
 }
 
 // ListenPacket implements Network.
