@@ -71,19 +71,17 @@ func measure(ctx context.Context, o options, stdout, log io.Writer) (err error) 
 	var results []*result
 	var errs []error
 	for _, f := range chosen {
-		for _, p := range programs {
-			if ctx.Err() != nil {
-				break
-			}
-
-			r, err := b.measureFigure(ctx, f, p)
-			if err != nil {
-				b.logf("  failed: %v", err)
-				errs = append(errs, fmt.Errorf("%s: %w", b.name, err))
-				continue
-			}
-			results = append(results, r)
+		if ctx.Err() != nil {
+			break
 		}
+
+		measured, err := b.measureFigure(ctx, f, programs)
+		if err != nil {
+			b.logf("  failed: %v", err)
+			errs = append(errs, fmt.Errorf("%s: %w", b.name, err))
+			continue
+		}
+		results = append(results, measured...)
 	}
 
 	errs = append(errs, ctx.Err(), printResults(stdout, results))
@@ -112,24 +110,31 @@ func (b *bench) runnable(ctx context.Context) []figure {
 	return chosen
 }
 
-func (b *bench) measureFigure(ctx context.Context, f figure, p program) (*result, error) {
-	b.name = f.name + p.suffix
-	b.p2pd = p.path
-	r := &result{
-		Figure:  b.name,
-		Version: p.version,
-		Machine: describeMachine(),
-		Date:    time.Now().UTC().Truncate(time.Second),
-		Quick:   b.quick,
+// measureFigure returns one result for each program. The programs take turns, so that a change in the machine's load
+// affects all of them.
+func (b *bench) measureFigure(ctx context.Context, f figure, programs []program) ([]*result, error) {
+	var results []*result
+	for _, p := range programs {
+		results = append(results, &result{
+			Figure:  f.name + p.suffix,
+			Version: p.version,
+			Machine: describeMachine(),
+			Date:    time.Now().UTC().Truncate(time.Second),
+			Quick:   b.quick,
+		})
 	}
 
 	for b.run = range b.runs {
-		b.logf("%s %s, run %d of %d", time.Now().Format(time.TimeOnly), b.name, b.run+1, b.runs)
-		if err := f.measure(ctx, b, r); err != nil {
-			return nil, err
+		for i, p := range programs {
+			b.name = results[i].Figure
+			b.p2pd = p.path
+			b.logf("%s %s, run %d of %d", time.Now().Format(time.TimeOnly), b.name, b.run+1, b.runs)
+			if err := f.measure(ctx, b, results[i]); err != nil {
+				return nil, err
+			}
 		}
 	}
-	return r, nil
+	return results, nil
 }
 
 func (b *bench) logf(format string, args ...any) { _, _ = fmt.Fprintf(b.log, format+"\n", args...) }
