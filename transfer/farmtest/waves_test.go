@@ -1,10 +1,12 @@
 package farmtest
 
 import (
+	"fmt"
 	"slices"
 	"testing"
 	"time"
 
+	"github.com/pullonce/pullonce/node"
 	"github.com/pullonce/pullonce/test/simnet"
 	"github.com/pullonce/pullonce/test/testfarm"
 	"github.com/pullonce/pullonce/test/testsize"
@@ -98,5 +100,25 @@ func TestPullMovesAwayFromSlowHolder(t *testing.T) {
 		began := time.Now()
 		testfarm.PullAt(t, testfarm.AppRepo, d, f.Nodes[4])
 		testfarm.WantWithin(t, "the pull", time.Since(began), 120*time.Millisecond) // 67 ms at the link's speed
+	})
+}
+
+// Later waves use the holders in their own zone, so a blob still enters each zone only once (P11).
+func TestWavesCrossZonesOnce(t *testing.T) {
+	testsize.Heavy(t)
+	testfarm.Test(t, func(t *testing.T) {
+		const size, zones, waveHosts = 4 * mib, 3, 4
+		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 4 * waveHosts, Change: func(i int, c *node.Config) {
+			c.Zone = fmt.Sprint("zone", i%zones)
+		}})
+		d := testfarm.PutOwnedBy(t, f, f.Nodes[0], 1, size)
+		for wave := range slices.Chunk(f.Nodes[1:], waveHosts) {
+			testfarm.PullAt(t, testfarm.AppRepo, d, wave...)
+			time.Sleep(10 * time.Second)
+		}
+
+		if copies := f.Sum(crossZoneBytes) / size; copies > zones-1 {
+			t.Errorf("%.2f copies of the blob were sent between %d zones; want at most %d", copies, zones, zones-1)
+		}
 	})
 }
