@@ -47,7 +47,7 @@ nav:
       - p2pengine: docs/p2pengine.md
       - docs/fast-start.md
       - docs/ci.md
-      - Offline sites and backups: docs/offline.md
+      - Backups and recovery: docs/offline.md
   - Operations:
       - Upgrades and reboots: docs/upgrade.md
       - Monitoring: docs/monitoring.md
