@@ -14,14 +14,15 @@ const POLL_INTERVAL_MS = 50;
 /**
  * Returns the texts and colours of an image's badges.
  * @param {Image} image
+ * @param {boolean} [withKind]
  */
-function badgesOf({ kind, state }) {
+function badgesOf({ kind, state }, withKind) {
   if (state.blocked) {
     return [{ text: state.text, tone: 'bad' }];
   }
 
   const badges = [];
-  if (!state.text?.startsWith(kind)) {
+  if (withKind && !state.text?.startsWith(kind)) {
     badges.push({ text: kind, tone: '' });
   }
   if (state.text) {
@@ -73,11 +74,11 @@ function PinButton({ image }) {
   });
 }
 
-/** @param {{ image: Image }} props */
-export function ImageBadges({ image }) {
+/** @param {{ image: Image, withKind?: boolean }} props */
+export function ImageBadges({ image, withKind }) {
   return html`
     <div class="tags">
-      ${badgesOf(image).map(({ text, tone }) => html`<${Badge} tone=${tone}>${text}<//>`)}
+      ${badgesOf(image, withKind).map(({ text, tone }) => html`<${Badge} tone=${tone}>${text}<//>`)}
       <${PinButton} image=${image} />
     </div>`;
 }

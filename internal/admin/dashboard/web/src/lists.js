@@ -80,7 +80,7 @@ export function Images() {
     Digest: i => html`<code>${shortDigest(i.name)}</code>`, Size: i => bytes(i.bytes),
     Hosts: ({ hosts = [], receiving = 0 }) => html`${hosts.length} of ${members}${receiving > 0 && `, ${receiving} receiving`}
       <${Bar} parts=${{ good: hosts.length, peer: receiving }} total=${members} />`,
-    State: i => html`<${ImageBadges} image=${i} />`,
+    State: i => html`<${ImageBadges} image=${i} withKind />`,
   }} /><//><p class="muted">${gaps(list)}</p><${ServerOnly} action="pin or unpin a tag" /><${Rules} list=${list} />`;
 }
 
