@@ -37,7 +37,7 @@ func main() {
 	flag.Int64Var(&o.megabytes, "mb", 24, "size of the image shop/api:2.4, in MB")
 	flag.StringVar(&o.limit, "limit", "", "limits.peer_download of the last node, so that there is a slow host to show")
 	flag.StringVar(&o.names, "names", "web-%d", "format of the host names")
-	flag.StringVar(&o.programs, "programs", "", "directory that contains p2pd, p2pctl and p2pengine (default: build p2pd)")
+	flag.StringVar(&o.programs, "programs", "", "directory with p2pd, p2pctl and p2pengine (default: build p2pd)")
 	flag.Parse()
 
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)

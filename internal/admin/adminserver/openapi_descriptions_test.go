@@ -4,8 +4,8 @@ package adminserver
 // their query.
 var descriptions = map[string]string{
 	"GET /readyz": "The status is 200 once the node has joined its farm and received the current pins. On a server, " +
-		"the local copies of the catalog and of pushed images must also be up to date. Until then, the status is 503, " +
-		"and the response contains the reason. A node can serve pulls before it is ready.",
+		"the local copies of the catalog and of pushed images must also be up to date. Until then, the status is " +
+		"503, and the response contains the reason. A node can serve pulls before it is ready.",
 
 	"GET /v1/status": "The node waits until all members have responded or the timeout expires. With brief=true, " +
 		"the members field contains only the 50 least healthy nodes. docs/runbook.md explains each kind of warning.",

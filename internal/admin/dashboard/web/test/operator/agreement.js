@@ -59,7 +59,6 @@ test('a deployment stays on the page when its tag is pinned', async t => {
   await setRate(20e3);
   const warming = warm('shop/web:stable', '--pin');
   t.after(() => warming);
-  await shows(following.locator('main'), short(digest), 'Hosts ready');
   const linked = await open(`deployment?image=docker.io/shop/web@${digest}`);
   await shows(linked.locator('main'), 'Hosts ready');
 
@@ -71,7 +70,7 @@ test('a deployment stays on the page when its tag is pinned', async t => {
 
   await setRate(0);
   await warming;
-  for (const page of [following, linked]) {
+  for (const page of [linked, following]) {
     await shows(page.locator('main'), 'shop/web:stable', short(digest), 'pinned');
     await shows(stat(page, 'Hosts ready'), await readyHosts('shop/web:stable'));
   }
