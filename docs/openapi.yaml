@@ -1977,6 +1977,10 @@ paths:
         required: false
         schema:
           type: boolean
+      - in: header
+        name: Pullonce-Deadline
+        schema:
+          type: string
       requestBody:
         content:
           application/octet-stream: {}
@@ -2006,6 +2010,11 @@ paths:
       summary: Test the connections to all members and upstreams
   /v1/engine:
     post:
+      parameters:
+      - in: header
+        name: Pullonce-Deadline
+        schema:
+          type: string
       requestBody:
         content:
           application/json:
@@ -2084,6 +2093,10 @@ paths:
         required: true
         schema:
           type: string
+      - in: header
+        name: Pullonce-Deadline
+        schema:
+          type: string
       responses:
         '200':
           content:
@@ -2128,6 +2141,10 @@ paths:
         required: false
         schema:
           type: boolean
+      - in: header
+        name: Pullonce-Deadline
+        schema:
+          type: string
       responses:
         '200':
           content:
@@ -2154,6 +2171,11 @@ paths:
       summary: List the farm's hosts, including missing hosts
   /v1/images/block:
     post:
+      parameters:
+      - in: header
+        name: Pullonce-Deadline
+        schema:
+          type: string
       requestBody:
         content:
           application/json:
@@ -2187,6 +2209,11 @@ paths:
         hosted or imported to export all images of that kind. The node reports each
         omission in a Pullonce-Warning response header. To detect a truncated archive,
         check that the Pullonce-Result trailer is 'complete'.
+      parameters:
+      - in: header
+        name: Pullonce-Deadline
+        schema:
+          type: string
       requestBody:
         content:
           application/json:
@@ -2204,6 +2231,11 @@ paths:
       summary: Export an image archive (unix socket only)
   /v1/images/history:
     post:
+      parameters:
+      - in: header
+        name: Pullonce-Deadline
+        schema:
+          type: string
       requestBody:
         content:
           application/json:
@@ -2254,6 +2286,10 @@ paths:
         required: false
         schema:
           type: boolean
+      - in: header
+        name: Pullonce-Deadline
+        schema:
+          type: string
       requestBody:
         content:
           application/x-tar: {}
@@ -2271,6 +2307,11 @@ paths:
       summary: Import an image archive (unix socket only)
   /v1/images/inspect:
     post:
+      parameters:
+      - in: header
+        name: Pullonce-Deadline
+        schema:
+          type: string
       requestBody:
         content:
           application/json:
@@ -2296,6 +2337,11 @@ paths:
       summary: Inspect an image
   /v1/images/keep:
     post:
+      parameters:
+      - in: header
+        name: Pullonce-Deadline
+        schema:
+          type: string
       requestBody:
         content:
           application/json:
@@ -2331,6 +2377,11 @@ paths:
       summary: Keep images warm indefinitely
   /v1/images/list:
     post:
+      parameters:
+      - in: header
+        name: Pullonce-Deadline
+        schema:
+          type: string
       requestBody:
         content:
           application/json:
@@ -2354,6 +2405,11 @@ paths:
       summary: List the farm's images
   /v1/images/pin:
     post:
+      parameters:
+      - in: header
+        name: Pullonce-Deadline
+        schema:
+          type: string
       requestBody:
         content:
           application/json:
@@ -2392,6 +2448,11 @@ paths:
       description: To roll back, copy the rolled_back field of the response to the
         pin request. A warm request with hold then fails with status 409 if its tag
         resolves to that version.
+      parameters:
+      - in: header
+        name: Pullonce-Deadline
+        schema:
+          type: string
       requestBody:
         content:
           application/json:
@@ -2421,6 +2482,11 @@ paths:
         During a deployment, temporary pins keep tags pointing to their old digests.
         These pins expire within a minute unless you list them in the if_pinned field
         of each progress request.
+      parameters:
+      - in: header
+        name: Pullonce-Deadline
+        schema:
+          type: string
       requestBody:
         content:
           application/json:
@@ -2470,6 +2536,11 @@ paths:
       summary: Get the progress of a warm-up job
   /v1/images/release-holds:
     post:
+      parameters:
+      - in: header
+        name: Pullonce-Deadline
+        schema:
+          type: string
       requestBody:
         content:
           application/json:
@@ -2496,6 +2567,11 @@ paths:
   /v1/images/remove:
     post:
       description: A removal always applies to the whole farm.
+      parameters:
+      - in: header
+        name: Pullonce-Deadline
+        schema:
+          type: string
       requestBody:
         content:
           application/json:
@@ -2521,6 +2597,11 @@ paths:
       summary: Remove an image
   /v1/images/retag:
     post:
+      parameters:
+      - in: header
+        name: Pullonce-Deadline
+        schema:
+          type: string
       requestBody:
         content:
           application/json:
@@ -2546,6 +2627,11 @@ paths:
       summary: Move a hosted tag
   /v1/images/unblock:
     post:
+      parameters:
+      - in: header
+        name: Pullonce-Deadline
+        schema:
+          type: string
       requestBody:
         content:
           application/json:
@@ -2571,6 +2657,11 @@ paths:
       summary: Unblock an image
   /v1/images/unkeep:
     post:
+      parameters:
+      - in: header
+        name: Pullonce-Deadline
+        schema:
+          type: string
       requestBody:
         content:
           application/json:
@@ -2596,6 +2687,11 @@ paths:
       summary: Stop keeping images warm
   /v1/images/unpin:
     post:
+      parameters:
+      - in: header
+        name: Pullonce-Deadline
+        schema:
+          type: string
       requestBody:
         content:
           application/json:
@@ -2622,6 +2718,11 @@ paths:
   /v1/images/warm:
     post:
       description: The node responds without waiting for the layers to download.
+      parameters:
+      - in: header
+        name: Pullonce-Deadline
+        schema:
+          type: string
       requestBody:
         content:
           application/json:
@@ -2727,6 +2828,10 @@ paths:
         required: false
         schema:
           type: boolean
+      - in: header
+        name: Pullonce-Deadline
+        schema:
+          type: string
       responses:
         '200':
           content:
@@ -2745,6 +2850,10 @@ paths:
       - in: query
         name: id
         required: true
+        schema:
+          type: string
+      - in: header
+        name: Pullonce-Deadline
         schema:
           type: string
       responses:
@@ -2843,6 +2952,10 @@ paths:
         required: false
         schema:
           type: boolean
+      - in: header
+        name: Pullonce-Deadline
+        schema:
+          type: string
       responses:
         '200':
           content:
@@ -2868,6 +2981,10 @@ paths:
         required: false
         schema:
           type: boolean
+      - in: header
+        name: Pullonce-Deadline
+        schema:
+          type: string
       responses:
         '200':
           content:
@@ -2886,6 +3003,10 @@ paths:
       - in: query
         name: id
         required: true
+        schema:
+          type: string
+      - in: header
+        name: Pullonce-Deadline
         schema:
           type: string
       responses:
@@ -2923,6 +3044,11 @@ paths:
     post:
       description: The body contains one line for each user, in the format of htpasswd
         -B. A line for an existing user changes the password.
+      parameters:
+      - in: header
+        name: Pullonce-Deadline
+        schema:
+          type: string
       requestBody:
         content:
           text/plain: {}
@@ -2955,6 +3081,11 @@ paths:
     post:
       description: The body contains all rules, in the format that docs/hosted.md
         describes. An empty body disables access control.
+      parameters:
+      - in: header
+        name: Pullonce-Deadline
+        schema:
+          type: string
       requestBody:
         content:
           text/plain: {}
@@ -2976,6 +3107,10 @@ paths:
       - in: query
         name: id
         required: true
+        schema:
+          type: string
+      - in: header
+        name: Pullonce-Deadline
         schema:
           type: string
       responses:

@@ -1,10 +1,13 @@
 package adminserver_test
 
 import (
+	"context"
 	"net/http"
 	"testing"
 	"testing/synctest"
 	"time"
+
+	"github.com/pullonce/pullonce/internal/admin/adminapi"
 )
 
 func TestDeadlineRejectsLateChange(t *testing.T) {
@@ -23,6 +26,58 @@ func TestDeadlineRejectsLateChange(t *testing.T) {
 			if hasRun := len(f.calls) > 0; w.Code != want || hasRun != (want == http.StatusOK) {
 				t.Errorf("POST with deadline %s = %d, with changes %q; want %d, and a change only with 200",
 					deadline, w.Code, f.calls, want)
+			}
+		}
+	})
+}
+
+func postWithin(limit time.Duration) func(*http.Request) {
+	return func(r *http.Request) {
+		r.Method = http.MethodPost
+		r.Header.Set("Pullonce-Deadline", time.Now().Add(limit).Format(time.RFC3339))
+	}
+}
+
+func TestDeadlineRejectsLateImport(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		w := get(socketHandler(newCatalogFarm()), "/v1/images/import", postWithin(-time.Second))
+		wantError(t, "late import", w, http.StatusRequestTimeout, "too_late")
+	})
+}
+
+// suspendedHost is a farm in which the host to drain handles no request until it resumes. It then handles even those
+// requests that were cancelled in the meantime, because they are already in its socket.
+type suspendedHost struct {
+	*catalogFarm
+	resumesAt time.Time
+}
+
+func (f suspendedHost) DrainProgress(ctx context.Context, _ string) (adminapi.Drain, error) {
+	select {
+	case <-time.After(time.Until(f.resumesAt)):
+		return adminapi.Drain{}, nil
+	case <-ctx.Done():
+		return adminapi.Drain{}, ctx.Err()
+	}
+}
+
+func (f suspendedHost) DrainNode(ctx context.Context, id string, _ bool) (adminapi.Drain, error) {
+	f.calls = append(f.calls, "drain")
+	return f.DrainProgress(ctx, id)
+}
+
+func TestDeadlineCoversDrainOfSuspendedHost(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		for suspension, want := range map[time.Duration]int{
+			time.Second: http.StatusOK,
+			time.Minute: http.StatusRequestTimeout,
+		} {
+			f := suspendedHost{newCatalogFarm(), time.Now().Add(suspension)}
+			w := get(socketHandler(f), "/v1/nodes/drain", postWithin(5*time.Second))
+
+			if hasRun := len(f.calls) > 0; w.Code != want || hasRun != (want == http.StatusOK) {
+				t.Errorf("drain of a host that is suspended for %v = %d, with changes %q; want %d, and a change only with 200",
+					suspension, w.Code, f.calls, want)
 			}
 		}
 	})

@@ -160,6 +160,9 @@ func (h *Handler) serve(w http.ResponseWriter, r *http.Request) error {
 		r.Body = &uploadReader{http.MaxBytesReader(w, r.Body, maxBackupBytes), http.NewResponseController(w)}
 	}
 	setWriteTimeout(w, writeTimeout)
+	if _, err := checkDeadline(r); err != nil {
+		return err
+	}
 	return e.serve(w, r)
 }
 
@@ -293,7 +296,7 @@ func (h *Handler) change(limited limiter, f call) endpoint {
 		return response, nil
 	}
 
-	return endpoint{operatorOnly: true, serve: unlessLate(limited(reply(audited)))}
+	return endpoint{operatorOnly: true, serve: limited(reply(audited))}
 }
 
 // A limiter wraps serveFuncs so that they share one limit on concurrent requests.

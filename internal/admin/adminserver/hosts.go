@@ -80,6 +80,10 @@ func (h *Handler) drainNode(ctx context.Context, r *http.Request) (adminapi.Resp
 		return nil, err
 	}
 
+	if err := h.reachInTime(ctx, r, id); err != nil {
+		return nil, err
+	}
+
 	d, err := h.node.DrainNode(ctx, id, cancel)
 	return h.nodeDrain(id, d), err
 }

@@ -201,8 +201,15 @@ func describePaths(t *testing.T, types schemas) map[string]object {
 		if text, ok := descriptions[route]; ok {
 			operation["description"] = text
 		}
+		var params []object
 		if query != "" {
-			operation["parameters"] = parameters(query)
+			params = parameters(query)
+		}
+		if strings.HasPrefix(route, "POST ") {
+			params = append(params, object{"name": deadlineHeader, "in": "header", "schema": object{"type": "string"}})
+		}
+		if params != nil {
+			operation["parameters"] = params
 		}
 		if _, isCommand := o.body.(imageapi.Request); isCommand {
 			operation["requestBody"] = object{"content": imageRequestContent(imageapi.Command(path.Base(route)))}
