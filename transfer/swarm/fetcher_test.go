@@ -466,6 +466,28 @@ func TestFetcherHedgesOutpacedRequest(t *testing.T) {
 	}
 }
 
+// A duplicate request that is cancelled shortly after it was sent reveals nothing about its peer's speed.
+func TestFetcherIgnoresTimeOfCancelledHedge(t *testing.T) {
+	const count, original, hedged = 8, 1, 2
+	f := newFetcher(count)
+	f.AddPeer(original, swarm.PeerInfo{}, bitmap(count, 0))
+	f.Next(0, 1)
+	f.AddPeer(hedged, swarm.PeerInfo{}, bitmap(count, 0))
+	if got := f.Next(600*ms, 1); len(got) != 1 || !got[0].Duplicate {
+		t.Fatalf("Next() after a stall = %v; want a duplicate request", got)
+	}
+	f.Received(original, 0, 601*ms)
+
+	f.Have(original, []uint32{1})
+	f.Next(601*ms, 1)
+	f.Have(hedged, []uint32{1})
+	f.SetReceived(original, 1, 0.5, 611*ms)
+
+	if got := f.Next(611*ms, 1); len(got) > 0 {
+		t.Errorf("Next() = %v; want no request to a peer that has delivered nothing", got)
+	}
+}
+
 func TestFetcherKeepsRequestSlotsForHealthyPeers(t *testing.T) {
 	const count = 40
 	const slow, healthy = 1, 2

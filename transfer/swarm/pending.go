@@ -97,7 +97,11 @@ func (f *Fetcher) recordTime(pd pendingPiece, slot int8, now time.Duration) {
 
 	took := now - pd.sent
 	n := &f.slots[pd.slot]
-	if int(pd.piece) < f.cfg.Pieces-1 { // the last piece may be tiny, which would make the neighbour look fast
+
+	// A neighbour must not look fast because the last piece is tiny, or because a request was cancelled early.
+	isLast := int(pd.piece) == f.cfg.Pieces-1
+	endedEarly := pd.slot != slot && !pd.overdue
+	if !isLast && !endedEarly {
 		n.pieceTime.add(took)
 	}
 	f.pieceTime.add(took)
