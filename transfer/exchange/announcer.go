@@ -19,6 +19,9 @@ import (
 	"github.com/pullonce/pullonce/transfer/swarm"
 )
 
+// dialPatience is how long a node without any source of pieces waits for its chosen neighbours before it tries others.
+const dialPatience = 50 * time.Millisecond
+
 // An announcer runs the Exchange streams, on which neighbours tell each other which pieces they have.
 type announcer struct {
 	*pieceTable
@@ -27,9 +30,10 @@ type announcer struct {
 	uploads    *uploader
 	observer   Observer
 
-	offered    bool     // whether a parent has already offered neighbours
-	spare      []string // offered nodes that have not been needed yet
-	wasSeeding bool     // the seeding state last announced
+	offered    bool          // whether a parent has already offered neighbours
+	offeredAt  time.Duration // when it did so
+	spare      []string      // offered nodes that have not been needed yet
+	wasSeeding bool          // the seeding state last announced
 }
 
 // choose selects the nodes to connect to, given the nodes that a parent has offered. For a small blob, it prefers
@@ -49,6 +53,7 @@ func (a *announcer) choose(offered []string) []string {
 
 	fresh := min(len(offered), max(1, wanted-len(shared))) // use at least one offered node to keep the swarm connected
 	a.offered = true
+	a.offeredAt = a.now()
 	a.spare = offered[fresh:]
 	return slices.Concat(shared, offered[:fresh])
 }
@@ -61,22 +66,37 @@ func (a *announcer) findNeighbours(now time.Duration) {
 		a.neighbours.useStandby(a.fetcher)
 	}
 
-	if a.role.Passive || !a.fetcher.NeedsPeers(now) {
+	if a.role.Passive {
+		return
+	}
+
+	if len(a.spare) > 0 && a.isWaitingForDials(now) {
+		a.useSpare()
+	}
+	if !a.fetcher.NeedsPeers(now) {
 		return
 	}
 
 	hasEnough := a.fetcher.Peers()+a.neighbours.connecting() >= swarm.NeighboursFor(a.List.Count())
-	if a.fetcher.Peers() == 0 && len(a.spare) > 0 {
-		hasEnough = false // do not wait for the dials, because the chosen nodes may all have failed
-	}
 	switch {
 	case hasEnough && (!isStarving || a.isBusy()):
 	case len(a.spare) > 0:
-		a.connect(a.spare)
-		a.spare = nil
+		a.useSpare()
 	default:
 		a.observer.NeedsNeighbours()
 	}
+}
+
+// isWaitingForDials reports whether no neighbour has offered a piece yet, and some chosen nodes have not responded.
+// They may have failed before gossip noticed, and the neighbours that did respond may be waiting for the same nodes.
+func (a *announcer) isWaitingForDials(now time.Duration) bool {
+	hasSource := a.fetcher.Count() > 0 || a.fetcher.Outstanding() > 0 || a.fetcher.HasCandidates()
+	return !hasSource && now >= a.offeredAt+dialPatience && a.neighbours.connecting() > 0 && !a.peers.IsCPUStarved()
+}
+
+func (a *announcer) useSpare() {
+	a.connect(a.spare)
+	a.spare = nil
 }
 
 // isBusy reports whether local CPU contention could explain late pieces. Connecting to more neighbours would then only
