@@ -48,7 +48,7 @@ func newSettingsCheck(t *testing.T) func(text string) (int, error) {
 
 	// These names are not keys of p2pd.yaml. They are special variables, example names, or other programs' fields.
 	for name := range strings.FieldsSeq(`P2PD_CONFIG P2PD_UPSTREAMS catalog.backup registry.example.com catalog.voters
-		catalog.failure_tolerance registry.configs registry.mirrors limits.memory`) {
+		catalog.failure_tolerance registry.configs registry.mirrors limits.memory name.length`) {
 		known[name] = true
 	}
 
