@@ -13,6 +13,10 @@ import (
 // minPullers is the number of hosts that must download an image concurrently for the pulls to count as a deployment.
 const minPullers = 2
 
+// warmupPriority is how long a warm-up takes precedence over pulls of other images. It equals the default timeout of
+// p2pctl warm, during which the engines may be unpacking the image, or the operator may be looking for a failure.
+const warmupPriority = 10 * time.Minute
+
 // A pulledImage is a deployment that began with pulls instead of a warm-up.
 type pulledImage struct {
 	image oci.Image // repository and digest
@@ -29,11 +33,14 @@ func (d *Dashboard) startTimes() map[oci.Image]time.Time {
 	return times
 }
 
-// notePulls records the image that most hosts are downloading as a deployment, unless it was warmed or the latest
-// deployment is at least as active.
+// notePulls records the image that most hosts are downloading as a deployment, unless it was warmed, or the latest
+// deployment is a recent warm-up or at least as active.
 func (d *Dashboard) notePulls(images []imageapi.Image) {
 	times := d.startTimes()
 	current := latest(images, times)
+	if warmed, ok := d.deps.Images.Deployments()[current]; ok && time.Since(warmed) < warmupPriority {
+		return
+	}
 
 	most := minPullers - 1
 	for _, i := range images {

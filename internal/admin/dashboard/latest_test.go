@@ -22,20 +22,22 @@ func TestLatestPrefersWarmupsToPulls(t *testing.T) {
 
 	for _, c := range []struct {
 		name      string
-		receiving [3]int // hosts that download older, newer and pulled
+		age       time.Duration // of the warm-ups
+		receiving [3]int        // hosts that download older, newer and pulled
 		want      oci.Image
 	}{
-		{"idle", [3]int{0, 0, 0}, newer},
-		{"older warm-up still running", [3]int{5, 0, 0}, newer},
-		{"single pull", [3]int{0, 0, 1}, newer},
-		{"shared layer", [3]int{0, 5, 5}, newer},
-		{"many pulls", [3]int{0, 0, 2}, pulled},
+		{"idle", time.Hour, [3]int{0, 0, 0}, newer},
+		{"older warm-up still running", time.Hour, [3]int{5, 0, 0}, newer},
+		{"single pull", time.Hour, [3]int{0, 0, 1}, newer},
+		{"shared layer", time.Hour, [3]int{0, 5, 5}, newer},
+		{"many pulls", time.Hour, [3]int{0, 0, 2}, pulled},
+		{"many pulls after a recent warm-up", time.Minute, [3]int{0, 0, 2}, newer},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				times := map[oci.Image]time.Time{older: time.Now(), newer: time.Now().Add(time.Second)}
 				d := New(Deps{Images: warmedImages{times: times}})
-				time.Sleep(time.Minute)
+				time.Sleep(c.age)
 
 				d.notePulls([]imageapi.Image{
 					{Name: older, Receiving: c.receiving[0]},
