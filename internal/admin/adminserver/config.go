@@ -24,8 +24,8 @@ type Config struct {
 	Deployers Deployers
 	// Audit records changes, backups and invalid tokens. If nil, auditing is disabled.
 	Audit *AuditLog
-	// OnChange, if non-nil, is called after each request that may have changed the farm. It must not block.
-	OnChange func()
+	// OnChange, if non-nil, is called with the path of each request that may have changed the farm. It must not block.
+	OnChange func(path string)
 	// Profiles enables /debug/pprof. It is allowed on a unix socket only, because profiles cost CPU time and expose the
 	// process's internals.
 	Profiles bool

@@ -270,7 +270,7 @@ func (h *Handler) change(limited limiter, f call) endpoint {
 		response, err := f(ctx, r)
 		h.audit(r, response, err)
 		if h.cfg.OnChange != nil {
-			h.cfg.OnChange()
+			h.cfg.OnChange(r.URL.Path)
 		}
 		if err != nil {
 			return nil, h.changeError(r, err)

@@ -34,19 +34,19 @@ type cached[T any] struct {
 	value    T
 	err      error
 	expires  time.Time
-	revision *revision
+	revision uint64
 }
 
-// get returns the cached result and its remaining lifetime. If the result has expired or belongs to another revision,
-// get first calls query to refresh it. Callers must not modify the value.
-func (c *cached[T]) get(current *revision, query func() (T, time.Duration, error)) (T, time.Duration, error) {
+// get returns the cached result and its remaining lifetime. If the result has expired or belongs to an earlier
+// revision, get first calls query to refresh it. Callers must not modify the value.
+func (c *cached[T]) get(current revision, query func() (T, time.Duration, error)) (T, time.Duration, error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if !time.Now().Before(c.expires) || c.revision != current {
+	if !time.Now().Before(c.expires) || c.revision < current.number {
 		var lifetime time.Duration
 		c.value, lifetime, c.err = query()
 		c.expires = time.Now().Add(lifetime)
-		c.revision = current
+		c.revision = max(c.revision, current.number)
 	}
 	return c.value, time.Until(c.expires), c.err
 }
@@ -65,7 +65,7 @@ func (d *Dashboard) scaled(lifetime time.Duration) time.Duration {
 
 // farmStatus returns the cached status of the farm, and the time until it expires.
 func (d *Dashboard) farmStatus(ctx context.Context) (statusView, time.Duration, error) {
-	return d.status.get(d.revision.Load(), func() (statusView, time.Duration, error) {
+	return d.status.get(d.statusRevisions.current(), func() (statusView, time.Duration, error) {
 		s, err := adminserver.QueryFarm(ctx, d.deps.Farm, adminapi.DefaultQueryTimeout)
 		if err != nil {
 			return statusView{}, d.scaled(statusLifetime), err
@@ -81,7 +81,7 @@ func (d *Dashboard) farmStatus(ctx context.Context) (statusView, time.Duration, 
 // images returns the cached list of images that the viewer is allowed to see, and the time until the list expires.
 // Hosted images are omitted while the catalog is unavailable.
 func (d *Dashboard) images(ctx context.Context, who viewer) (listView, time.Duration, error) {
-	current := d.revision.Load()
+	current := d.imageRevisions.current()
 	all, lifetime, err := d.all.get(current, func() (_ listView, _ time.Duration, err error) {
 		var l imageapi.Listing
 		if l.Result, err = d.deps.Images.List(ctx, imageapi.Request{}); err != nil {
@@ -145,7 +145,7 @@ func (d *Dashboard) swarm(ctx context.Context, who viewer, name string) (swarmVi
 	}
 	image = image.ByDigest()
 
-	current := d.revision.Load()
+	current := d.imageRevisions.current()
 	l, _, _ := d.images(ctx, who)
 	if !slices.ContainsFunc(l.Images, func(i imageapi.Image) bool { return i.Name.ByDigest() == image }) {
 		return swarmView{}, statusLifetime, errNoImage

@@ -56,8 +56,9 @@ type Dashboard struct {
 	closed  chan struct{}
 	closing sync.Once
 
-	revision atomic.Pointer[revision]
-	pulled   atomic.Pointer[pulledImage] // nil until notePulls has found a deployment
+	statusRevisions, imageRevisions *revisions
+
+	pulled atomic.Pointer[pulledImage] // nil until notePulls has found a deployment
 
 	status      cached[statusView]
 	all, public cached[listView]
@@ -67,24 +68,17 @@ type Dashboard struct {
 
 // New returns a Dashboard.
 func New(deps Deps) *Dashboard {
-	d := &Dashboard{
+	return &Dashboard{
 		deps:     deps,
 		streams:  make(chan struct{}, maxStreams),
 		closed:   make(chan struct{}),
 		swarms:   lru.New[oci.Image, *cachedSwarm](maxStreams, time.Hour),
 		isPublic: lru.New[oci.Image, bool](imageapi.MaxListed, time.Minute),
+
+		statusRevisions: newRevisions(),
+		imageRevisions:  newRevisions(),
 	}
-	d.revision.Store(newRevision())
-	return d
 }
-
-// A revision identifies the period between two calls to Refresh. Cached data is valid for only one revision.
-type revision struct{ ended chan struct{} }
-
-func newRevision() *revision { return &revision{ended: make(chan struct{})} }
-
-// Refresh discards the cached data, and makes the open pages show the current state. It does not block.
-func (d *Dashboard) Refresh() { close(d.revision.Swap(newRevision()).ended) }
 
 // Mount registers the dashboard's static files and /v1/events with api.
 func (d *Dashboard) Mount(api *adminserver.Handler) {

@@ -77,6 +77,11 @@ func (f *farm) List(context.Context, imageapi.Request) (r imageapi.Result, _ err
 
 // serve returns an admin API handler with a dashboard that closes after lifetime.
 func serve(f *farm, lifetime time.Duration) http.Handler {
+	api, _ := serveDashboard(f, lifetime)
+	return api
+}
+
+func serveDashboard(f *farm, lifetime time.Duration) (http.Handler, *dashboard.Dashboard) {
 	cfg := adminserver.Default()
 	cfg.Token = token
 	api := adminserver.New(cfg, nil, nil, slog.New(slog.DiscardHandler))
@@ -86,7 +91,7 @@ func serve(f *farm, lifetime time.Duration) http.Handler {
 	}})
 	d.Mount(api)
 	time.AfterFunc(lifetime, d.Close)
-	return api
+	return api, d
 }
 
 // A recorder is a ResponseRecorder that can also record a WebSocket.

@@ -20,8 +20,6 @@ const (
 	protocol = "pullonce"
 	// writeTimeout is how long a client may take to receive an event.
 	writeTimeout = 30 * time.Second
-	// refreshInterval limits how often a series of changes makes a stream query the farm. See also Dashboard.scaled.
-	refreshInterval = 500 * time.Millisecond
 )
 
 // An event is one WebSocket message.
@@ -149,11 +147,16 @@ func (d *Dashboard) stream(ctx context.Context, conn *websocket.Conn, topics map
 	}
 }
 
-// poll sends the topic's result to the events channel whenever it has expired or Refresh was called, until done is
-// closed. If the topic fails, the event's data is a JSON object with a single "error" field.
+// poll sends the topic's result to the events channel whenever it has expired or its revision has ended, until done
+// is closed. If the topic fails, the event's data is a JSON object with a single "error" field.
 func (d *Dashboard) poll(ctx context.Context, done <-chan struct{}, name string, t topic, events chan<- event) {
+	changes := d.imageRevisions
+	if name == "status" {
+		changes = d.statusRevisions
+	}
+
 	for {
-		current := d.revision.Load()
+		current := changes.current()
 		var raw []byte
 		data, next, err := t(ctx)
 		if err == nil {
@@ -163,7 +166,6 @@ func (d *Dashboard) poll(ctx context.Context, done <-chan struct{}, name string,
 			raw, _ = json.Marshal(map[string]string{"error": err.Error()})
 		}
 
-		earliest := time.After(d.scaled(refreshInterval))
 		select {
 		case events <- event{Name: name, Data: raw}:
 		case <-done:
@@ -172,14 +174,7 @@ func (d *Dashboard) poll(ctx context.Context, done <-chan struct{}, name string,
 
 		select {
 		case <-time.After(next):
-			continue
 		case <-current.ended:
-		case <-done:
-			return
-		}
-
-		select {
-		case <-earliest:
 		case <-done:
 			return
 		}
