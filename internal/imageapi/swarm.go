@@ -33,6 +33,9 @@ type SwarmHost struct {
 	Limit        int64            `json:"limit,omitempty"` // limits.peer_download, in bytes per second
 	Error        string           `json:"error,omitempty"`
 	Engine       Engine           `json:"engine,omitzero"`
+	// Ready is as in Host. Uncounted indicates that the image's deployment does not wait for this node.
+	Ready     bool `json:"ready,omitempty"`
+	Uncounted bool `json:"uncounted,omitempty"`
 }
 
 // LayerProgress describes how much of a layer a node has.

@@ -120,7 +120,7 @@ func (f *follower) readOnce(ctx context.Context, changed func(old, now *imagePla
 	}
 
 	if now.plan != old.plan {
-		f.deployments.add(startTimes(now.plan))
+		f.deployments.add(now.plan.WarmupJobs)
 		changed(old.plan, now.plan)
 		defer chans.Notify(f.updated)
 	}

@@ -281,7 +281,8 @@ func (o *Operator) resolveKeepRule(
 // checkUsable returns an error if every live host that w selects reports a permanent failure for image, such as an
 // unsupported platform. The caller should then keep the previous digest.
 func (o *Operator) checkUsable(ctx context.Context, image oci.Image, w warmupJob) error {
-	hosts := o.invokeHosts(ctx, w.Hosts, callCheck, []oci.Image{image}, w.Platforms, false).Hosts
+	images := []oci.Image{image}
+	hosts := o.invokeHosts(ctx, w.Hosts, callCheck, images, hostRequest(images, w.Platforms, false)).Hosts
 	mayUse := func(h imageapi.Host) bool { return !h.ErrorPermanent }
 	if len(hosts) == 0 || slices.ContainsFunc(hosts, mayUse) {
 		return nil

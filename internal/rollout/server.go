@@ -64,6 +64,7 @@ func (s *server) Check(ctx context.Context, q *rolloutpb.HostRequest) (*rolloutp
 	if err != nil {
 		return nil, err
 	}
+	s.follower.deployments.addAttempt(images, q)
 	err = s.warmer.check(ctx, images, q.GetPlatforms())
 	if isFinal(err) {
 		return s.withEngine(&rolloutpb.HostReply{Error: errorText(err), Final: true}, images), nil

@@ -52,8 +52,10 @@ func (o *Operator) warm(ctx context.Context, q imageapi.Request, automatic bool)
 		}
 	}
 
-	o.follower.deployments.addAttempt(images)
-	checked := o.invokeHosts(ctx, hosts, callCheck, images, q.Platforms, q.Engine)
+	check := hostRequest(images, q.Platforms, q.Engine)
+	check.Warmup = &rolloutpb.Warmup{Hosts: encodeSelector(hosts), DurationNs: int64(seconds(q.TTLSeconds))}
+	o.follower.deployments.addAttempt(images, check)
+	checked := o.invokeHosts(ctx, hosts, callCheck, images, check)
 	// Assume that unresponsive hosts can store the images. They will either recover soon or be declared dead by gossip.
 	able := len(slices.DeleteFunc(slices.Clone(checked.Hosts), func(h imageapi.Host) bool {
 		return h.Error != "" && h.Error != errNoResponse.Error()
@@ -145,27 +147,37 @@ func (o *Operator) Progress(ctx context.Context, q imageapi.Request) (out imagea
 
 	for _, w := range o.follower.latest().plan.WarmupJobs {
 		if w.Image.Digest == wanted.Image.Digest && w.key() == wanted.key() {
-			return o.invokeHosts(ctx, w.Hosts, callProgress, images, q.Platforms, q.Engine), nil
+			return o.invokeHosts(ctx, w.Hosts, callProgress, images, hostRequest(images, q.Platforms, q.Engine)), nil
 		}
 	}
 
 	return out, fmt.Errorf("look up %s in the list of warm images: %w", images[0], oci.ErrNotFound)
 }
 
-// invokeHosts sends Check or Progress to the selected hosts and returns their replies in Result.Hosts.
-//
-// Offline members are listed in Result.Failed instead, so that they do not delay a deployment. If engine is set,
-// servers that have no container engine and drained hosts without p2pengine are left out, unless no other host remains.
-// However, a host that was selected by name or ID always appears in Result.Hosts.
+func hostRequest(images []oci.Image, platforms []string, engine bool) *rolloutpb.HostRequest {
+	return &rolloutpb.HostRequest{Images: oci.Strings(images), Platforms: platforms, Engine: engine}
+}
+
+// invokeHosts sends Check or Progress to the selected hosts and returns their replies, grouped by countedHosts.
 func (o *Operator) invokeHosts(
 	ctx context.Context, hosts selector, c call[*rolloutpb.HostRequest, *rolloutpb.HostReply],
-	images []oci.Image, platforms []string, engine bool,
+	images []oci.Image, q *rolloutpb.HostRequest,
 ) imageapi.Result {
 	out := o.describe(withNames(images)...)
-	q := &rolloutpb.HostRequest{Images: oci.Strings(images), Platforms: platforms, Engine: engine}
 	outcomes := invokeAll(ctx, o.client, o.members(hosts.selects), c, q)
 	out.Engines = engines(outcomes)
+	out.Hosts, out.Failed = countedHosts(hosts, outcomes, q.GetEngine())
+	return out
+}
 
+// countedHosts returns the progress of the hosts that a deployment waits for.
+//
+// Offline members are returned separately, so that they do not delay a deployment. If engine is set, servers that have
+// no container engine and drained hosts without p2pengine are left out, unless no other host remains. However, a host
+// that was selected by name or ID is always counted.
+func countedHosts(
+	hosts selector, outcomes []outcome[*rolloutpb.HostReply], engine bool,
+) (counted, offline []imageapi.Host) {
 	var skipped []imageapi.Host
 	for _, r := range outcomes {
 		h := decodeHost(r)
@@ -184,18 +196,18 @@ func (o *Operator) invokeHosts(
 
 		switch {
 		case hosts.selectsByName(r.member):
-			out.Hosts = append(out.Hosts, h)
+			counted = append(counted, h)
 		case isSkipped:
 			skipped = append(skipped, h)
 		case errors.Is(r.err, errGone):
-			out.Failed = append(out.Failed, h)
+			offline = append(offline, h)
 		default:
-			out.Hosts = append(out.Hosts, h)
+			counted = append(counted, h)
 		}
 	}
 
-	if len(out.Hosts) == 0 {
-		out.Hosts = skipped
+	if len(counted) == 0 {
+		return skipped, offline
 	}
-	return out
+	return counted, offline
 }

@@ -223,8 +223,6 @@ func (wr *Warmer) protect() {
 // check verifies that this node can fetch the images' manifests and has space for their layers. It also triggers an
 // immediate retry of existing tasks for the images, in case the operator has fixed the cause of an earlier failure.
 func (wr *Warmer) check(ctx context.Context, images []oci.Image, platforms []string) error {
-	wr.follower.deployments.addAttempt(images)
-
 	sizes := map[oci.Digest]int64{}
 	for _, image := range images {
 		g := wr.warmTarget(image, platforms)

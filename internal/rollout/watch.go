@@ -69,9 +69,12 @@ func (o *Operator) Watch(ctx context.Context, s imageapi.Swarm) imageapi.Swarm {
 
 	s.At = time.Now()
 	s.Hosts = nil
-	for _, r := range invokeAll(ctx, o.client, members, callWatch, q) {
+	outcomes := invokeAll(ctx, o.client, members, callWatch, q)
+	for _, r := range outcomes {
 		s.Hosts = append(s.Hosts, checkedReport(r, s.Layers, known))
 	}
+
+	o.addReadiness(ctx, s, outcomes)
 	return s
 }
 

@@ -54,7 +54,7 @@ func (c change) encode() *rolloutpb.ChangeRequest {
 		User:       c.User,
 		DurationNs: int64(c.Duration),
 		IfPinned:   oci.Strings(c.IfPinned),
-		Hosts:      &rolloutpb.Hosts{Text: c.Hosts.Text, MaxHash: c.Hosts.MaxHash},
+		Hosts:      encodeSelector(c.Hosts),
 		Platforms:  c.Platforms,
 		Engine:     c.Engine,
 		Parallel:   int64(c.Parallel),
@@ -97,7 +97,7 @@ func decodeChange(q *rolloutpb.ChangeRequest) (change, error) {
 		User:       q.GetUser(),
 		Duration:   time.Duration(q.GetDurationNs()),
 		IfPinned:   ifPinned,
-		Hosts:      selector{Text: q.GetHosts().GetText(), MaxHash: q.GetHosts().GetMaxHash()},
+		Hosts:      decodeSelector(q.GetHosts()),
 		Platforms:  q.GetPlatforms(),
 		Engine:     q.GetEngine(),
 		Parallel:   int(q.GetParallel()),
@@ -206,6 +206,14 @@ func decodeEngine(from *rolloutpb.Engine) imageapi.Engine {
 	}
 
 	return e
+}
+
+func encodeSelector(s selector) *rolloutpb.Hosts {
+	return &rolloutpb.Hosts{Text: s.Text, MaxHash: s.MaxHash}
+}
+
+func decodeSelector(h *rolloutpb.Hosts) selector {
+	return selector{Text: h.GetText(), MaxHash: h.GetMaxHash()}
 }
 
 func decodeHost(o outcome[*rolloutpb.HostReply]) imageapi.Host {

@@ -71,7 +71,7 @@ func (x HostReply_Step) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use HostReply_Step.Descriptor instead.
 func (HostReply_Step) EnumDescriptor() ([]byte, []int) {
-	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{2, 0}
+	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{3, 0}
 }
 
 type ChangeRequest_Kind int32
@@ -156,7 +156,7 @@ func (x ChangeRequest_Kind) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use ChangeRequest_Kind.Descriptor instead.
 func (ChangeRequest_Kind) EnumDescriptor() ([]byte, []int) {
-	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{19, 0}
+	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{20, 0}
 }
 
 type SlotRequest_Action int32
@@ -208,7 +208,7 @@ func (x SlotRequest_Action) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use SlotRequest_Action.Descriptor instead.
 func (SlotRequest_Action) EnumDescriptor() ([]byte, []int) {
-	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{23, 0}
+	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{24, 0}
 }
 
 // Engine describes a host's container engine, for the repositories in the request.
@@ -293,6 +293,7 @@ type HostRequest struct {
 	Images        []string               `protobuf:"bytes,1,rep,name=images,proto3" json:"images,omitempty"`
 	Platforms     []string               `protobuf:"bytes,2,rep,name=platforms,proto3" json:"platforms,omitempty"` // defaults to the host's platform
 	Engine        bool                   `protobuf:"varint,3,opt,name=engine,proto3" json:"engine,omitempty"`      // Progress: report ready only once the engine has the images
+	Warmup        *Warmup                `protobuf:"bytes,4,opt,name=warmup,proto3" json:"warmup,omitempty"`       // Check: unset if a keep rule is only testing the images
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -348,6 +349,66 @@ func (x *HostRequest) GetEngine() bool {
 	return false
 }
 
+func (x *HostRequest) GetWarmup() *Warmup {
+	if x != nil {
+		return x.Warmup
+	}
+	return nil
+}
+
+// Warmup describes the warm-up job that a check precedes.
+type Warmup struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Hosts         *Hosts                 `protobuf:"bytes,1,opt,name=hosts,proto3" json:"hosts,omitempty"`
+	DurationNs    int64                  `protobuf:"varint,2,opt,name=duration_ns,json=durationNs,proto3" json:"duration_ns,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Warmup) Reset() {
+	*x = Warmup{}
+	mi := &file_proto_rollout_rollout_proto_msgTypes[2]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Warmup) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Warmup) ProtoMessage() {}
+
+func (x *Warmup) ProtoReflect() protoreflect.Message {
+	mi := &file_proto_rollout_rollout_proto_msgTypes[2]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Warmup.ProtoReflect.Descriptor instead.
+func (*Warmup) Descriptor() ([]byte, []int) {
+	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{2}
+}
+
+func (x *Warmup) GetHosts() *Hosts {
+	if x != nil {
+		return x.Hosts
+	}
+	return nil
+}
+
+func (x *Warmup) GetDurationNs() int64 {
+	if x != nil {
+		return x.DurationNs
+	}
+	return 0
+}
+
 type HostReply struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Ready         bool                   `protobuf:"varint,1,opt,name=ready,proto3" json:"ready,omitempty"`
@@ -364,7 +425,7 @@ type HostReply struct {
 
 func (x *HostReply) Reset() {
 	*x = HostReply{}
-	mi := &file_proto_rollout_rollout_proto_msgTypes[2]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -376,7 +437,7 @@ func (x *HostReply) String() string {
 func (*HostReply) ProtoMessage() {}
 
 func (x *HostReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_rollout_rollout_proto_msgTypes[2]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -389,7 +450,7 @@ func (x *HostReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HostReply.ProtoReflect.Descriptor instead.
 func (*HostReply) Descriptor() ([]byte, []int) {
-	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{2}
+	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *HostReply) GetReady() bool {
@@ -457,7 +518,7 @@ type SyncRequest struct {
 
 func (x *SyncRequest) Reset() {
 	*x = SyncRequest{}
-	mi := &file_proto_rollout_rollout_proto_msgTypes[3]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -469,7 +530,7 @@ func (x *SyncRequest) String() string {
 func (*SyncRequest) ProtoMessage() {}
 
 func (x *SyncRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_rollout_rollout_proto_msgTypes[3]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -482,7 +543,7 @@ func (x *SyncRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SyncRequest.ProtoReflect.Descriptor instead.
 func (*SyncRequest) Descriptor() ([]byte, []int) {
-	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{3}
+	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *SyncRequest) GetImages() []string {
@@ -501,7 +562,7 @@ type SyncReply struct {
 
 func (x *SyncReply) Reset() {
 	*x = SyncReply{}
-	mi := &file_proto_rollout_rollout_proto_msgTypes[4]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -513,7 +574,7 @@ func (x *SyncReply) String() string {
 func (*SyncReply) ProtoMessage() {}
 
 func (x *SyncReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_rollout_rollout_proto_msgTypes[4]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -526,7 +587,7 @@ func (x *SyncReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SyncReply.ProtoReflect.Descriptor instead.
 func (*SyncReply) Descriptor() ([]byte, []int) {
-	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{4}
+	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *SyncReply) GetEngine() *Engine {
@@ -545,7 +606,7 @@ type ResolveRequest struct {
 
 func (x *ResolveRequest) Reset() {
 	*x = ResolveRequest{}
-	mi := &file_proto_rollout_rollout_proto_msgTypes[5]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -557,7 +618,7 @@ func (x *ResolveRequest) String() string {
 func (*ResolveRequest) ProtoMessage() {}
 
 func (x *ResolveRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_rollout_rollout_proto_msgTypes[5]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -570,7 +631,7 @@ func (x *ResolveRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResolveRequest.ProtoReflect.Descriptor instead.
 func (*ResolveRequest) Descriptor() ([]byte, []int) {
-	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{5}
+	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *ResolveRequest) GetImage() string {
@@ -589,7 +650,7 @@ type ResolveReply struct {
 
 func (x *ResolveReply) Reset() {
 	*x = ResolveReply{}
-	mi := &file_proto_rollout_rollout_proto_msgTypes[6]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -601,7 +662,7 @@ func (x *ResolveReply) String() string {
 func (*ResolveReply) ProtoMessage() {}
 
 func (x *ResolveReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_rollout_rollout_proto_msgTypes[6]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -614,7 +675,7 @@ func (x *ResolveReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResolveReply.ProtoReflect.Descriptor instead.
 func (*ResolveReply) Descriptor() ([]byte, []int) {
-	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{6}
+	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *ResolveReply) GetDigest() string {
@@ -634,7 +695,7 @@ type LastKnownRequest struct {
 
 func (x *LastKnownRequest) Reset() {
 	*x = LastKnownRequest{}
-	mi := &file_proto_rollout_rollout_proto_msgTypes[7]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -646,7 +707,7 @@ func (x *LastKnownRequest) String() string {
 func (*LastKnownRequest) ProtoMessage() {}
 
 func (x *LastKnownRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_rollout_rollout_proto_msgTypes[7]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -659,7 +720,7 @@ func (x *LastKnownRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LastKnownRequest.ProtoReflect.Descriptor instead.
 func (*LastKnownRequest) Descriptor() ([]byte, []int) {
-	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{7}
+	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *LastKnownRequest) GetImage() string {
@@ -686,7 +747,7 @@ type LastKnownReply struct {
 
 func (x *LastKnownReply) Reset() {
 	*x = LastKnownReply{}
-	mi := &file_proto_rollout_rollout_proto_msgTypes[8]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -698,7 +759,7 @@ func (x *LastKnownReply) String() string {
 func (*LastKnownReply) ProtoMessage() {}
 
 func (x *LastKnownReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_rollout_rollout_proto_msgTypes[8]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -711,7 +772,7 @@ func (x *LastKnownReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LastKnownReply.ProtoReflect.Descriptor instead.
 func (*LastKnownReply) Descriptor() ([]byte, []int) {
-	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{8}
+	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *LastKnownReply) GetDigest() string {
@@ -739,7 +800,7 @@ type ListRequest struct {
 
 func (x *ListRequest) Reset() {
 	*x = ListRequest{}
-	mi := &file_proto_rollout_rollout_proto_msgTypes[9]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -751,7 +812,7 @@ func (x *ListRequest) String() string {
 func (*ListRequest) ProtoMessage() {}
 
 func (x *ListRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_rollout_rollout_proto_msgTypes[9]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -764,7 +825,7 @@ func (x *ListRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListRequest.ProtoReflect.Descriptor instead.
 func (*ListRequest) Descriptor() ([]byte, []int) {
-	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{9}
+	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *ListRequest) GetImage() string {
@@ -795,7 +856,7 @@ type ListedImage struct {
 
 func (x *ListedImage) Reset() {
 	*x = ListedImage{}
-	mi := &file_proto_rollout_rollout_proto_msgTypes[10]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -807,7 +868,7 @@ func (x *ListedImage) String() string {
 func (*ListedImage) ProtoMessage() {}
 
 func (x *ListedImage) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_rollout_rollout_proto_msgTypes[10]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -820,7 +881,7 @@ func (x *ListedImage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListedImage.ProtoReflect.Descriptor instead.
 func (*ListedImage) Descriptor() ([]byte, []int) {
-	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{10}
+	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *ListedImage) GetName() string {
@@ -876,7 +937,7 @@ type ListStoredReply struct {
 
 func (x *ListStoredReply) Reset() {
 	*x = ListStoredReply{}
-	mi := &file_proto_rollout_rollout_proto_msgTypes[11]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -888,7 +949,7 @@ func (x *ListStoredReply) String() string {
 func (*ListStoredReply) ProtoMessage() {}
 
 func (x *ListStoredReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_rollout_rollout_proto_msgTypes[11]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -901,7 +962,7 @@ func (x *ListStoredReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListStoredReply.ProtoReflect.Descriptor instead.
 func (*ListStoredReply) Descriptor() ([]byte, []int) {
-	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{11}
+	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *ListStoredReply) GetImages() []*ListedImage {
@@ -935,7 +996,7 @@ type ListHostedReply struct {
 
 func (x *ListHostedReply) Reset() {
 	*x = ListHostedReply{}
-	mi := &file_proto_rollout_rollout_proto_msgTypes[12]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -947,7 +1008,7 @@ func (x *ListHostedReply) String() string {
 func (*ListHostedReply) ProtoMessage() {}
 
 func (x *ListHostedReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_rollout_rollout_proto_msgTypes[12]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -960,7 +1021,7 @@ func (x *ListHostedReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListHostedReply.ProtoReflect.Descriptor instead.
 func (*ListHostedReply) Descriptor() ([]byte, []int) {
-	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{12}
+	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *ListHostedReply) GetImages() []*ListedImage {
@@ -987,7 +1048,7 @@ type WatchRequest struct {
 
 func (x *WatchRequest) Reset() {
 	*x = WatchRequest{}
-	mi := &file_proto_rollout_rollout_proto_msgTypes[13]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -999,7 +1060,7 @@ func (x *WatchRequest) String() string {
 func (*WatchRequest) ProtoMessage() {}
 
 func (x *WatchRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_rollout_rollout_proto_msgTypes[13]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1012,7 +1073,7 @@ func (x *WatchRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchRequest.ProtoReflect.Descriptor instead.
 func (*WatchRequest) Descriptor() ([]byte, []int) {
-	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{13}
+	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *WatchRequest) GetImage() string {
@@ -1043,7 +1104,7 @@ type WatchReply struct {
 
 func (x *WatchReply) Reset() {
 	*x = WatchReply{}
-	mi := &file_proto_rollout_rollout_proto_msgTypes[14]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1055,7 +1116,7 @@ func (x *WatchReply) String() string {
 func (*WatchReply) ProtoMessage() {}
 
 func (x *WatchReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_rollout_rollout_proto_msgTypes[14]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1068,7 +1129,7 @@ func (x *WatchReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchReply.ProtoReflect.Descriptor instead.
 func (*WatchReply) Descriptor() ([]byte, []int) {
-	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{14}
+	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *WatchReply) GetLayers() []*WatchReply_Layer {
@@ -1123,7 +1184,7 @@ type RemoveCachedRequest struct {
 
 func (x *RemoveCachedRequest) Reset() {
 	*x = RemoveCachedRequest{}
-	mi := &file_proto_rollout_rollout_proto_msgTypes[15]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1135,7 +1196,7 @@ func (x *RemoveCachedRequest) String() string {
 func (*RemoveCachedRequest) ProtoMessage() {}
 
 func (x *RemoveCachedRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_rollout_rollout_proto_msgTypes[15]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1148,7 +1209,7 @@ func (x *RemoveCachedRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveCachedRequest.ProtoReflect.Descriptor instead.
 func (*RemoveCachedRequest) Descriptor() ([]byte, []int) {
-	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{15}
+	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *RemoveCachedRequest) GetImage() string {
@@ -1173,7 +1234,7 @@ type RemoveCachedReply struct {
 
 func (x *RemoveCachedReply) Reset() {
 	*x = RemoveCachedReply{}
-	mi := &file_proto_rollout_rollout_proto_msgTypes[16]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1185,7 +1246,7 @@ func (x *RemoveCachedReply) String() string {
 func (*RemoveCachedReply) ProtoMessage() {}
 
 func (x *RemoveCachedReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_rollout_rollout_proto_msgTypes[16]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1198,7 +1259,7 @@ func (x *RemoveCachedReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveCachedReply.ProtoReflect.Descriptor instead.
 func (*RemoveCachedReply) Descriptor() ([]byte, []int) {
-	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{16}
+	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{17}
 }
 
 // Hosts selects the hosts to warm.
@@ -1212,7 +1273,7 @@ type Hosts struct {
 
 func (x *Hosts) Reset() {
 	*x = Hosts{}
-	mi := &file_proto_rollout_rollout_proto_msgTypes[17]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1224,7 +1285,7 @@ func (x *Hosts) String() string {
 func (*Hosts) ProtoMessage() {}
 
 func (x *Hosts) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_rollout_rollout_proto_msgTypes[17]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1237,7 +1298,7 @@ func (x *Hosts) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Hosts.ProtoReflect.Descriptor instead.
 func (*Hosts) Descriptor() ([]byte, []int) {
-	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{17}
+	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *Hosts) GetText() string {
@@ -1270,7 +1331,7 @@ type Block struct {
 
 func (x *Block) Reset() {
 	*x = Block{}
-	mi := &file_proto_rollout_rollout_proto_msgTypes[18]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1282,7 +1343,7 @@ func (x *Block) String() string {
 func (*Block) ProtoMessage() {}
 
 func (x *Block) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_rollout_rollout_proto_msgTypes[18]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1295,7 +1356,7 @@ func (x *Block) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Block.ProtoReflect.Descriptor instead.
 func (*Block) Descriptor() ([]byte, []int) {
-	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{18}
+	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *Block) GetDigest() string {
@@ -1372,7 +1433,7 @@ type ChangeRequest struct {
 
 func (x *ChangeRequest) Reset() {
 	*x = ChangeRequest{}
-	mi := &file_proto_rollout_rollout_proto_msgTypes[19]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1384,7 +1445,7 @@ func (x *ChangeRequest) String() string {
 func (*ChangeRequest) ProtoMessage() {}
 
 func (x *ChangeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_rollout_rollout_proto_msgTypes[19]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1397,7 +1458,7 @@ func (x *ChangeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ChangeRequest.ProtoReflect.Descriptor instead.
 func (*ChangeRequest) Descriptor() ([]byte, []int) {
-	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{19}
+	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *ChangeRequest) GetKind() ChangeRequest_Kind {
@@ -1528,7 +1589,7 @@ type ChangeReply struct {
 
 func (x *ChangeReply) Reset() {
 	*x = ChangeReply{}
-	mi := &file_proto_rollout_rollout_proto_msgTypes[20]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1540,7 +1601,7 @@ func (x *ChangeReply) String() string {
 func (*ChangeReply) ProtoMessage() {}
 
 func (x *ChangeReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_rollout_rollout_proto_msgTypes[20]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1553,7 +1614,7 @@ func (x *ChangeReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ChangeReply.ProtoReflect.Descriptor instead.
 func (*ChangeReply) Descriptor() ([]byte, []int) {
-	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{20}
+	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *ChangeReply) GetRemoved() []string {
@@ -1572,7 +1633,7 @@ type RetainRequest struct {
 
 func (x *RetainRequest) Reset() {
 	*x = RetainRequest{}
-	mi := &file_proto_rollout_rollout_proto_msgTypes[21]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1584,7 +1645,7 @@ func (x *RetainRequest) String() string {
 func (*RetainRequest) ProtoMessage() {}
 
 func (x *RetainRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_rollout_rollout_proto_msgTypes[21]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1597,7 +1658,7 @@ func (x *RetainRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RetainRequest.ProtoReflect.Descriptor instead.
 func (*RetainRequest) Descriptor() ([]byte, []int) {
-	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{21}
+	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *RetainRequest) GetDryRun() bool {
@@ -1619,7 +1680,7 @@ type RetainReply struct {
 
 func (x *RetainReply) Reset() {
 	*x = RetainReply{}
-	mi := &file_proto_rollout_rollout_proto_msgTypes[22]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1631,7 +1692,7 @@ func (x *RetainReply) String() string {
 func (*RetainReply) ProtoMessage() {}
 
 func (x *RetainReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_rollout_rollout_proto_msgTypes[22]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1644,7 +1705,7 @@ func (x *RetainReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RetainReply.ProtoReflect.Descriptor instead.
 func (*RetainReply) Descriptor() ([]byte, []int) {
-	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{22}
+	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *RetainReply) GetRemovedTags() int64 {
@@ -1686,7 +1747,7 @@ type SlotRequest struct {
 
 func (x *SlotRequest) Reset() {
 	*x = SlotRequest{}
-	mi := &file_proto_rollout_rollout_proto_msgTypes[23]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1698,7 +1759,7 @@ func (x *SlotRequest) String() string {
 func (*SlotRequest) ProtoMessage() {}
 
 func (x *SlotRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_rollout_rollout_proto_msgTypes[23]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1711,7 +1772,7 @@ func (x *SlotRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SlotRequest.ProtoReflect.Descriptor instead.
 func (*SlotRequest) Descriptor() ([]byte, []int) {
-	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{23}
+	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *SlotRequest) GetAction() SlotRequest_Action {
@@ -1744,7 +1805,7 @@ type SlotReply struct {
 
 func (x *SlotReply) Reset() {
 	*x = SlotReply{}
-	mi := &file_proto_rollout_rollout_proto_msgTypes[24]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1756,7 +1817,7 @@ func (x *SlotReply) String() string {
 func (*SlotReply) ProtoMessage() {}
 
 func (x *SlotReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_rollout_rollout_proto_msgTypes[24]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1769,7 +1830,7 @@ func (x *SlotReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SlotReply.ProtoReflect.Descriptor instead.
 func (*SlotReply) Descriptor() ([]byte, []int) {
-	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{24}
+	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *SlotReply) GetAcquired() bool {
@@ -1789,7 +1850,7 @@ type RunningRequest struct {
 
 func (x *RunningRequest) Reset() {
 	*x = RunningRequest{}
-	mi := &file_proto_rollout_rollout_proto_msgTypes[25]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1801,7 +1862,7 @@ func (x *RunningRequest) String() string {
 func (*RunningRequest) ProtoMessage() {}
 
 func (x *RunningRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_rollout_rollout_proto_msgTypes[25]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1814,7 +1875,7 @@ func (x *RunningRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RunningRequest.ProtoReflect.Descriptor instead.
 func (*RunningRequest) Descriptor() ([]byte, []int) {
-	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{25}
+	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *RunningRequest) GetImages() []string {
@@ -1839,7 +1900,7 @@ type RunningReply struct {
 
 func (x *RunningReply) Reset() {
 	*x = RunningReply{}
-	mi := &file_proto_rollout_rollout_proto_msgTypes[26]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1851,7 +1912,7 @@ func (x *RunningReply) String() string {
 func (*RunningReply) ProtoMessage() {}
 
 func (x *RunningReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_rollout_rollout_proto_msgTypes[26]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1864,7 +1925,7 @@ func (x *RunningReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RunningReply.ProtoReflect.Descriptor instead.
 func (*RunningReply) Descriptor() ([]byte, []int) {
-	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{26}
+	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{27}
 }
 
 // Keep is an image that stays warm indefinitely.
@@ -1882,7 +1943,7 @@ type ListHostedReply_Keep struct {
 
 func (x *ListHostedReply_Keep) Reset() {
 	*x = ListHostedReply_Keep{}
-	mi := &file_proto_rollout_rollout_proto_msgTypes[29]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1894,7 +1955,7 @@ func (x *ListHostedReply_Keep) String() string {
 func (*ListHostedReply_Keep) ProtoMessage() {}
 
 func (x *ListHostedReply_Keep) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_rollout_rollout_proto_msgTypes[29]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1907,7 +1968,7 @@ func (x *ListHostedReply_Keep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListHostedReply_Keep.ProtoReflect.Descriptor instead.
 func (*ListHostedReply_Keep) Descriptor() ([]byte, []int) {
-	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{12, 0}
+	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{13, 0}
 }
 
 func (x *ListHostedReply_Keep) GetName() string {
@@ -1963,7 +2024,7 @@ type WatchReply_Layer struct {
 
 func (x *WatchReply_Layer) Reset() {
 	*x = WatchReply_Layer{}
-	mi := &file_proto_rollout_rollout_proto_msgTypes[30]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1975,7 +2036,7 @@ func (x *WatchReply_Layer) String() string {
 func (*WatchReply_Layer) ProtoMessage() {}
 
 func (x *WatchReply_Layer) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_rollout_rollout_proto_msgTypes[30]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1988,7 +2049,7 @@ func (x *WatchReply_Layer) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchReply_Layer.ProtoReflect.Descriptor instead.
 func (*WatchReply_Layer) Descriptor() ([]byte, []int) {
-	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{14, 0}
+	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{15, 0}
 }
 
 func (x *WatchReply_Layer) GetBytes() int64 {
@@ -2023,7 +2084,7 @@ type RetainReply_Decision struct {
 
 func (x *RetainReply_Decision) Reset() {
 	*x = RetainReply_Decision{}
-	mi := &file_proto_rollout_rollout_proto_msgTypes[32]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2035,7 +2096,7 @@ func (x *RetainReply_Decision) String() string {
 func (*RetainReply_Decision) ProtoMessage() {}
 
 func (x *RetainReply_Decision) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_rollout_rollout_proto_msgTypes[32]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2048,7 +2109,7 @@ func (x *RetainReply_Decision) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RetainReply_Decision.ProtoReflect.Descriptor instead.
 func (*RetainReply_Decision) Descriptor() ([]byte, []int) {
-	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{22, 0}
+	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{23, 0}
 }
 
 func (x *RetainReply_Decision) GetImage() string {
@@ -2088,11 +2149,16 @@ const file_proto_rollout_rollout_proto_rawDesc = "" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\x1a:\n" +
 	"\fRunningEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\x03R\x05value:\x028\x01\"[\n" +
+	"\x05value\x18\x02 \x01(\x03R\x05value:\x028\x01\"\x8d\x01\n" +
 	"\vHostRequest\x12\x16\n" +
 	"\x06images\x18\x01 \x03(\tR\x06images\x12\x1c\n" +
 	"\tplatforms\x18\x02 \x03(\tR\tplatforms\x12\x16\n" +
-	"\x06engine\x18\x03 \x01(\bR\x06engine\"\xc1\x02\n" +
+	"\x06engine\x18\x03 \x01(\bR\x06engine\x120\n" +
+	"\x06warmup\x18\x04 \x01(\v2\x18.pullonce.rollout.WarmupR\x06warmup\"X\n" +
+	"\x06Warmup\x12-\n" +
+	"\x05hosts\x18\x01 \x01(\v2\x17.pullonce.rollout.HostsR\x05hosts\x12\x1f\n" +
+	"\vduration_ns\x18\x02 \x01(\x03R\n" +
+	"durationNs\"\xc1\x02\n" +
 	"\tHostReply\x12\x14\n" +
 	"\x05ready\x18\x01 \x01(\bR\x05ready\x124\n" +
 	"\x04step\x18\x02 \x01(\x0e2 .pullonce.rollout.HostReply.StepR\x04step\x12\x14\n" +
@@ -2284,96 +2350,99 @@ func file_proto_rollout_rollout_proto_rawDescGZIP() []byte {
 }
 
 var file_proto_rollout_rollout_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
-var file_proto_rollout_rollout_proto_msgTypes = make([]protoimpl.MessageInfo, 33)
+var file_proto_rollout_rollout_proto_msgTypes = make([]protoimpl.MessageInfo, 34)
 var file_proto_rollout_rollout_proto_goTypes = []any{
 	(HostReply_Step)(0),          // 0: pullonce.rollout.HostReply.Step
 	(ChangeRequest_Kind)(0),      // 1: pullonce.rollout.ChangeRequest.Kind
 	(SlotRequest_Action)(0),      // 2: pullonce.rollout.SlotRequest.Action
 	(*Engine)(nil),               // 3: pullonce.rollout.Engine
 	(*HostRequest)(nil),          // 4: pullonce.rollout.HostRequest
-	(*HostReply)(nil),            // 5: pullonce.rollout.HostReply
-	(*SyncRequest)(nil),          // 6: pullonce.rollout.SyncRequest
-	(*SyncReply)(nil),            // 7: pullonce.rollout.SyncReply
-	(*ResolveRequest)(nil),       // 8: pullonce.rollout.ResolveRequest
-	(*ResolveReply)(nil),         // 9: pullonce.rollout.ResolveReply
-	(*LastKnownRequest)(nil),     // 10: pullonce.rollout.LastKnownRequest
-	(*LastKnownReply)(nil),       // 11: pullonce.rollout.LastKnownReply
-	(*ListRequest)(nil),          // 12: pullonce.rollout.ListRequest
-	(*ListedImage)(nil),          // 13: pullonce.rollout.ListedImage
-	(*ListStoredReply)(nil),      // 14: pullonce.rollout.ListStoredReply
-	(*ListHostedReply)(nil),      // 15: pullonce.rollout.ListHostedReply
-	(*WatchRequest)(nil),         // 16: pullonce.rollout.WatchRequest
-	(*WatchReply)(nil),           // 17: pullonce.rollout.WatchReply
-	(*RemoveCachedRequest)(nil),  // 18: pullonce.rollout.RemoveCachedRequest
-	(*RemoveCachedReply)(nil),    // 19: pullonce.rollout.RemoveCachedReply
-	(*Hosts)(nil),                // 20: pullonce.rollout.Hosts
-	(*Block)(nil),                // 21: pullonce.rollout.Block
-	(*ChangeRequest)(nil),        // 22: pullonce.rollout.ChangeRequest
-	(*ChangeReply)(nil),          // 23: pullonce.rollout.ChangeReply
-	(*RetainRequest)(nil),        // 24: pullonce.rollout.RetainRequest
-	(*RetainReply)(nil),          // 25: pullonce.rollout.RetainReply
-	(*SlotRequest)(nil),          // 26: pullonce.rollout.SlotRequest
-	(*SlotReply)(nil),            // 27: pullonce.rollout.SlotReply
-	(*RunningRequest)(nil),       // 28: pullonce.rollout.RunningRequest
-	(*RunningReply)(nil),         // 29: pullonce.rollout.RunningReply
-	nil,                          // 30: pullonce.rollout.Engine.TagsEntry
-	nil,                          // 31: pullonce.rollout.Engine.RunningEntry
-	(*ListHostedReply_Keep)(nil), // 32: pullonce.rollout.ListHostedReply.Keep
-	(*WatchReply_Layer)(nil),     // 33: pullonce.rollout.WatchReply.Layer
-	nil,                          // 34: pullonce.rollout.WatchReply.FromPeersEntry
-	(*RetainReply_Decision)(nil), // 35: pullonce.rollout.RetainReply.Decision
+	(*Warmup)(nil),               // 5: pullonce.rollout.Warmup
+	(*HostReply)(nil),            // 6: pullonce.rollout.HostReply
+	(*SyncRequest)(nil),          // 7: pullonce.rollout.SyncRequest
+	(*SyncReply)(nil),            // 8: pullonce.rollout.SyncReply
+	(*ResolveRequest)(nil),       // 9: pullonce.rollout.ResolveRequest
+	(*ResolveReply)(nil),         // 10: pullonce.rollout.ResolveReply
+	(*LastKnownRequest)(nil),     // 11: pullonce.rollout.LastKnownRequest
+	(*LastKnownReply)(nil),       // 12: pullonce.rollout.LastKnownReply
+	(*ListRequest)(nil),          // 13: pullonce.rollout.ListRequest
+	(*ListedImage)(nil),          // 14: pullonce.rollout.ListedImage
+	(*ListStoredReply)(nil),      // 15: pullonce.rollout.ListStoredReply
+	(*ListHostedReply)(nil),      // 16: pullonce.rollout.ListHostedReply
+	(*WatchRequest)(nil),         // 17: pullonce.rollout.WatchRequest
+	(*WatchReply)(nil),           // 18: pullonce.rollout.WatchReply
+	(*RemoveCachedRequest)(nil),  // 19: pullonce.rollout.RemoveCachedRequest
+	(*RemoveCachedReply)(nil),    // 20: pullonce.rollout.RemoveCachedReply
+	(*Hosts)(nil),                // 21: pullonce.rollout.Hosts
+	(*Block)(nil),                // 22: pullonce.rollout.Block
+	(*ChangeRequest)(nil),        // 23: pullonce.rollout.ChangeRequest
+	(*ChangeReply)(nil),          // 24: pullonce.rollout.ChangeReply
+	(*RetainRequest)(nil),        // 25: pullonce.rollout.RetainRequest
+	(*RetainReply)(nil),          // 26: pullonce.rollout.RetainReply
+	(*SlotRequest)(nil),          // 27: pullonce.rollout.SlotRequest
+	(*SlotReply)(nil),            // 28: pullonce.rollout.SlotReply
+	(*RunningRequest)(nil),       // 29: pullonce.rollout.RunningRequest
+	(*RunningReply)(nil),         // 30: pullonce.rollout.RunningReply
+	nil,                          // 31: pullonce.rollout.Engine.TagsEntry
+	nil,                          // 32: pullonce.rollout.Engine.RunningEntry
+	(*ListHostedReply_Keep)(nil), // 33: pullonce.rollout.ListHostedReply.Keep
+	(*WatchReply_Layer)(nil),     // 34: pullonce.rollout.WatchReply.Layer
+	nil,                          // 35: pullonce.rollout.WatchReply.FromPeersEntry
+	(*RetainReply_Decision)(nil), // 36: pullonce.rollout.RetainReply.Decision
 }
 var file_proto_rollout_rollout_proto_depIdxs = []int32{
-	30, // 0: pullonce.rollout.Engine.tags:type_name -> pullonce.rollout.Engine.TagsEntry
-	31, // 1: pullonce.rollout.Engine.running:type_name -> pullonce.rollout.Engine.RunningEntry
-	0,  // 2: pullonce.rollout.HostReply.step:type_name -> pullonce.rollout.HostReply.Step
-	3,  // 3: pullonce.rollout.HostReply.engine:type_name -> pullonce.rollout.Engine
-	3,  // 4: pullonce.rollout.SyncReply.engine:type_name -> pullonce.rollout.Engine
-	13, // 5: pullonce.rollout.ListStoredReply.images:type_name -> pullonce.rollout.ListedImage
-	3,  // 6: pullonce.rollout.ListStoredReply.engine:type_name -> pullonce.rollout.Engine
-	13, // 7: pullonce.rollout.ListHostedReply.images:type_name -> pullonce.rollout.ListedImage
-	32, // 8: pullonce.rollout.ListHostedReply.keeps:type_name -> pullonce.rollout.ListHostedReply.Keep
-	33, // 9: pullonce.rollout.WatchReply.layers:type_name -> pullonce.rollout.WatchReply.Layer
-	34, // 10: pullonce.rollout.WatchReply.from_peers:type_name -> pullonce.rollout.WatchReply.FromPeersEntry
-	3,  // 11: pullonce.rollout.WatchReply.engine:type_name -> pullonce.rollout.Engine
-	1,  // 12: pullonce.rollout.ChangeRequest.kind:type_name -> pullonce.rollout.ChangeRequest.Kind
-	20, // 13: pullonce.rollout.ChangeRequest.hosts:type_name -> pullonce.rollout.Hosts
-	21, // 14: pullonce.rollout.ChangeRequest.block:type_name -> pullonce.rollout.Block
-	35, // 15: pullonce.rollout.RetainReply.decisions:type_name -> pullonce.rollout.RetainReply.Decision
-	2,  // 16: pullonce.rollout.SlotRequest.action:type_name -> pullonce.rollout.SlotRequest.Action
-	4,  // 17: pullonce.rollout.Rollout.Check:input_type -> pullonce.rollout.HostRequest
-	4,  // 18: pullonce.rollout.Rollout.Progress:input_type -> pullonce.rollout.HostRequest
-	6,  // 19: pullonce.rollout.Rollout.Sync:input_type -> pullonce.rollout.SyncRequest
-	8,  // 20: pullonce.rollout.Rollout.Resolve:input_type -> pullonce.rollout.ResolveRequest
-	10, // 21: pullonce.rollout.Rollout.LastKnown:input_type -> pullonce.rollout.LastKnownRequest
-	12, // 22: pullonce.rollout.Rollout.ListStored:input_type -> pullonce.rollout.ListRequest
-	12, // 23: pullonce.rollout.Rollout.ListTagged:input_type -> pullonce.rollout.ListRequest
-	16, // 24: pullonce.rollout.Rollout.Watch:input_type -> pullonce.rollout.WatchRequest
-	18, // 25: pullonce.rollout.Rollout.RemoveCached:input_type -> pullonce.rollout.RemoveCachedRequest
-	22, // 26: pullonce.rollout.Rollout.Change:input_type -> pullonce.rollout.ChangeRequest
-	12, // 27: pullonce.rollout.Rollout.ListHosted:input_type -> pullonce.rollout.ListRequest
-	24, // 28: pullonce.rollout.Rollout.Retain:input_type -> pullonce.rollout.RetainRequest
-	26, // 29: pullonce.rollout.Rollout.Slot:input_type -> pullonce.rollout.SlotRequest
-	28, // 30: pullonce.rollout.Rollout.Running:input_type -> pullonce.rollout.RunningRequest
-	5,  // 31: pullonce.rollout.Rollout.Check:output_type -> pullonce.rollout.HostReply
-	5,  // 32: pullonce.rollout.Rollout.Progress:output_type -> pullonce.rollout.HostReply
-	7,  // 33: pullonce.rollout.Rollout.Sync:output_type -> pullonce.rollout.SyncReply
-	9,  // 34: pullonce.rollout.Rollout.Resolve:output_type -> pullonce.rollout.ResolveReply
-	11, // 35: pullonce.rollout.Rollout.LastKnown:output_type -> pullonce.rollout.LastKnownReply
-	14, // 36: pullonce.rollout.Rollout.ListStored:output_type -> pullonce.rollout.ListStoredReply
-	14, // 37: pullonce.rollout.Rollout.ListTagged:output_type -> pullonce.rollout.ListStoredReply
-	17, // 38: pullonce.rollout.Rollout.Watch:output_type -> pullonce.rollout.WatchReply
-	19, // 39: pullonce.rollout.Rollout.RemoveCached:output_type -> pullonce.rollout.RemoveCachedReply
-	23, // 40: pullonce.rollout.Rollout.Change:output_type -> pullonce.rollout.ChangeReply
-	15, // 41: pullonce.rollout.Rollout.ListHosted:output_type -> pullonce.rollout.ListHostedReply
-	25, // 42: pullonce.rollout.Rollout.Retain:output_type -> pullonce.rollout.RetainReply
-	27, // 43: pullonce.rollout.Rollout.Slot:output_type -> pullonce.rollout.SlotReply
-	29, // 44: pullonce.rollout.Rollout.Running:output_type -> pullonce.rollout.RunningReply
-	31, // [31:45] is the sub-list for method output_type
-	17, // [17:31] is the sub-list for method input_type
-	17, // [17:17] is the sub-list for extension type_name
-	17, // [17:17] is the sub-list for extension extendee
-	0,  // [0:17] is the sub-list for field type_name
+	31, // 0: pullonce.rollout.Engine.tags:type_name -> pullonce.rollout.Engine.TagsEntry
+	32, // 1: pullonce.rollout.Engine.running:type_name -> pullonce.rollout.Engine.RunningEntry
+	5,  // 2: pullonce.rollout.HostRequest.warmup:type_name -> pullonce.rollout.Warmup
+	21, // 3: pullonce.rollout.Warmup.hosts:type_name -> pullonce.rollout.Hosts
+	0,  // 4: pullonce.rollout.HostReply.step:type_name -> pullonce.rollout.HostReply.Step
+	3,  // 5: pullonce.rollout.HostReply.engine:type_name -> pullonce.rollout.Engine
+	3,  // 6: pullonce.rollout.SyncReply.engine:type_name -> pullonce.rollout.Engine
+	14, // 7: pullonce.rollout.ListStoredReply.images:type_name -> pullonce.rollout.ListedImage
+	3,  // 8: pullonce.rollout.ListStoredReply.engine:type_name -> pullonce.rollout.Engine
+	14, // 9: pullonce.rollout.ListHostedReply.images:type_name -> pullonce.rollout.ListedImage
+	33, // 10: pullonce.rollout.ListHostedReply.keeps:type_name -> pullonce.rollout.ListHostedReply.Keep
+	34, // 11: pullonce.rollout.WatchReply.layers:type_name -> pullonce.rollout.WatchReply.Layer
+	35, // 12: pullonce.rollout.WatchReply.from_peers:type_name -> pullonce.rollout.WatchReply.FromPeersEntry
+	3,  // 13: pullonce.rollout.WatchReply.engine:type_name -> pullonce.rollout.Engine
+	1,  // 14: pullonce.rollout.ChangeRequest.kind:type_name -> pullonce.rollout.ChangeRequest.Kind
+	21, // 15: pullonce.rollout.ChangeRequest.hosts:type_name -> pullonce.rollout.Hosts
+	22, // 16: pullonce.rollout.ChangeRequest.block:type_name -> pullonce.rollout.Block
+	36, // 17: pullonce.rollout.RetainReply.decisions:type_name -> pullonce.rollout.RetainReply.Decision
+	2,  // 18: pullonce.rollout.SlotRequest.action:type_name -> pullonce.rollout.SlotRequest.Action
+	4,  // 19: pullonce.rollout.Rollout.Check:input_type -> pullonce.rollout.HostRequest
+	4,  // 20: pullonce.rollout.Rollout.Progress:input_type -> pullonce.rollout.HostRequest
+	7,  // 21: pullonce.rollout.Rollout.Sync:input_type -> pullonce.rollout.SyncRequest
+	9,  // 22: pullonce.rollout.Rollout.Resolve:input_type -> pullonce.rollout.ResolveRequest
+	11, // 23: pullonce.rollout.Rollout.LastKnown:input_type -> pullonce.rollout.LastKnownRequest
+	13, // 24: pullonce.rollout.Rollout.ListStored:input_type -> pullonce.rollout.ListRequest
+	13, // 25: pullonce.rollout.Rollout.ListTagged:input_type -> pullonce.rollout.ListRequest
+	17, // 26: pullonce.rollout.Rollout.Watch:input_type -> pullonce.rollout.WatchRequest
+	19, // 27: pullonce.rollout.Rollout.RemoveCached:input_type -> pullonce.rollout.RemoveCachedRequest
+	23, // 28: pullonce.rollout.Rollout.Change:input_type -> pullonce.rollout.ChangeRequest
+	13, // 29: pullonce.rollout.Rollout.ListHosted:input_type -> pullonce.rollout.ListRequest
+	25, // 30: pullonce.rollout.Rollout.Retain:input_type -> pullonce.rollout.RetainRequest
+	27, // 31: pullonce.rollout.Rollout.Slot:input_type -> pullonce.rollout.SlotRequest
+	29, // 32: pullonce.rollout.Rollout.Running:input_type -> pullonce.rollout.RunningRequest
+	6,  // 33: pullonce.rollout.Rollout.Check:output_type -> pullonce.rollout.HostReply
+	6,  // 34: pullonce.rollout.Rollout.Progress:output_type -> pullonce.rollout.HostReply
+	8,  // 35: pullonce.rollout.Rollout.Sync:output_type -> pullonce.rollout.SyncReply
+	10, // 36: pullonce.rollout.Rollout.Resolve:output_type -> pullonce.rollout.ResolveReply
+	12, // 37: pullonce.rollout.Rollout.LastKnown:output_type -> pullonce.rollout.LastKnownReply
+	15, // 38: pullonce.rollout.Rollout.ListStored:output_type -> pullonce.rollout.ListStoredReply
+	15, // 39: pullonce.rollout.Rollout.ListTagged:output_type -> pullonce.rollout.ListStoredReply
+	18, // 40: pullonce.rollout.Rollout.Watch:output_type -> pullonce.rollout.WatchReply
+	20, // 41: pullonce.rollout.Rollout.RemoveCached:output_type -> pullonce.rollout.RemoveCachedReply
+	24, // 42: pullonce.rollout.Rollout.Change:output_type -> pullonce.rollout.ChangeReply
+	16, // 43: pullonce.rollout.Rollout.ListHosted:output_type -> pullonce.rollout.ListHostedReply
+	26, // 44: pullonce.rollout.Rollout.Retain:output_type -> pullonce.rollout.RetainReply
+	28, // 45: pullonce.rollout.Rollout.Slot:output_type -> pullonce.rollout.SlotReply
+	30, // 46: pullonce.rollout.Rollout.Running:output_type -> pullonce.rollout.RunningReply
+	33, // [33:47] is the sub-list for method output_type
+	19, // [19:33] is the sub-list for method input_type
+	19, // [19:19] is the sub-list for extension type_name
+	19, // [19:19] is the sub-list for extension extendee
+	0,  // [0:19] is the sub-list for field type_name
 }
 
 func init() { file_proto_rollout_rollout_proto_init() }
@@ -2387,7 +2456,7 @@ func file_proto_rollout_rollout_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_proto_rollout_rollout_proto_rawDesc), len(file_proto_rollout_rollout_proto_rawDesc)),
 			NumEnums:      3,
-			NumMessages:   33,
+			NumMessages:   34,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -168,7 +168,7 @@ func (d *Dashboard) swarm(ctx context.Context, who viewer, name string) (swarmVi
 	}
 
 	return c.hosts.get(current, func() (swarmView, time.Duration, error) {
-		s := newSwarmView(d.deps.Images.Watch(ctx, layers))
+		s := newSwarmView(d.deps.Images.Watch(ctx, layers), d.uploadTargets(l.Images, image))
 		for _, h := range s.Hosts {
 			if slices.ContainsFunc(h.Layers, func(l imageapi.LayerProgress) bool { return l.Receiving }) {
 				return s, d.scaled(swarmLifetime), nil
@@ -176,4 +176,19 @@ func (d *Dashboard) swarm(ctx context.Context, who viewer, name string) (swarmVi
 		}
 		return s, d.scaled(statusLifetime), nil
 	})
+}
+
+// uploadTargets returns the IDs of the hosts that may have received an image through a push, an import or replication.
+// This includes every server, because a server that no longer has to store a replica keeps it in its cache.
+func (d *Dashboard) uploadTargets(images []imageapi.Image, image oci.Image) map[string]bool {
+	isUploaded := func(i imageapi.Image) bool { return i.Name.ByDigest() == image && i.Kind != imageapi.Cached }
+	if !slices.ContainsFunc(images, isUploaded) {
+		return nil
+	}
+
+	servers := map[string]bool{}
+	for _, m := range d.deps.Farm.Members() {
+		servers[m.ID] = m.Server
+	}
+	return servers
 }

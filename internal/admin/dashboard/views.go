@@ -60,6 +60,10 @@ func (d *Dashboard) newListView(l imageapi.Listing) listView {
 // A swarmView is the data of a "swarm" event.
 type swarmView struct {
 	imageapi.Swarm
+	// Ready of the Counted hosts have the image. These are the numbers that p2pctl warm prints.
+	Ready   int `json:"ready"`
+	Counted int `json:"counted"`
+
 	UpstreamBytes int64 `json:"upstream_bytes"`
 	PeerBytes     int64 `json:"peer_bytes"`
 	// Unrecorded lists the IDs of the hosts whose transfers may be missing from these totals.
@@ -67,10 +71,18 @@ type swarmView struct {
 }
 
 // newSwarmView sums the transfers of an image. A node keeps its records in memory and only for recent layers, so they
-// are incomplete if they do not account for the layers that it has.
-func newSwarmView(s imageapi.Swarm) swarmView {
+// are incomplete if they do not account for the layers that it has. The hosts in uploadedTo, a set of IDs, may have
+// received the layers without downloading them.
+func newSwarmView(s imageapi.Swarm, uploadedTo map[string]bool) swarmView {
 	v := swarmView{Swarm: s}
 	for _, h := range s.Hosts {
+		if !h.Uncounted {
+			v.Counted++
+			if h.Ready {
+				v.Ready++
+			}
+		}
+
 		var fromPeers, stored int64
 		for _, bytes := range h.FromPeers {
 			fromPeers += bytes
@@ -85,7 +97,8 @@ func newSwarmView(s imageapi.Swarm) swarmView {
 		v.PeerBytes += fromPeers
 
 		missing := stored - fromPeers - h.FromUpstream
-		if len(h.Layers) == 0 || missing > stored/100 {
+		hasLostRecords := missing > stored/100 && !uploadedTo[h.ID]
+		if len(h.Layers) == 0 || hasLostRecords {
 			v.Unrecorded = append(v.Unrecorded, h.ID)
 		}
 	}

@@ -58,11 +58,11 @@ const Pieces = ({ layers, total }) => html`<div class="pieces">${layers.filter(l
 function Host({ host: h }) {
   const from = someOf(h.sources.map(s => hostName(s.id)), 3);
   const text = {
-    ready: 'ready', silent: 'unknown', idle: h.bytes ? `${percent(h.share)} cached, not pulling` : 'not pulling',
+    ready: 'ready', silent: 'unknown', idle: h.share === 1 ? 'cached, but not ready' : h.bytes ? `${percent(h.share)} cached, not pulling` : 'not pulling',
     receiving: h.speed ? `${rate(h.speed)} · ${h.partly ? 'some layers only' : `${duration(h.left)} left`}` : 'receiving',
   }[h.state];
   return html`<li class="${toneOf(h)} ${h.state}">
-    <div class="line"><${HostLink} id=${h.id} /><small>${from && `from ${from}`}</small><span>${text}</span></div>
+    <div class="line"><${HostLink} id=${h.id} /><small>${from && `from ${from}`}</small><span>${text}${h.uncounted && ' · not counted'}</span></div>
     <${Pieces} ...${h} />${(h.error || h.slow) && html`<p class="cause">${h.error ?? `Slow: ${h.slow}`}</p>`}</li>`;
 }
 
@@ -81,13 +81,13 @@ function Progress({ swarm }) {
   const hosts = deployment(swarm, swarms.value[0], status.value), receiving = hosts.filter(h => h.state === 'receiving');
   const whole = receiving.filter(h => !h.partly), [last] = [...(whole.length ? whole : receiving)].sort((a, b) => b.left - a.left);
   const fetched = swarm.upstream_bytes, shared = swarm.peer_bytes, amount = n => `${swarm.unrecorded ? 'at least ' : ''}${bytes(n)}`;
-  const late = sum(hosts, h => toneOf(h) === 'bad');
+  const late = sum(hosts, h => toneOf(h) === 'bad'), uncounted = hosts.length - swarm.counted;
   const layers = swarm.layers.map((l, i) => ({
     ...l, done: sum(swarm.hosts, h => h.layers?.[i].bytes === l.size), receiving: sum(swarm.hosts, h => !!h.layers?.[i].receiving),
   }));
   return html`
     <div class="stats">
-      <${Stat} label="Hosts ready" value="${sum(hosts, h => h.state === 'ready')} of ${hosts.length}" note="${receiving.length} receiving${late > 0 ? `, ${late} slow or failing` : ''}" />
+      <${Stat} label="Hosts ready" value="${swarm.ready} of ${swarm.counted}" note="${receiving.length} receiving${late > 0 ? `, ${late} slow or failing` : ''}${uncounted > 0 ? `, ${uncounted} not counted` : ''}" />
       <${Stat} label="Time left" value=${Number.isFinite(last?.left) ? duration(last.left) : '–'} note=${last ? `until ${hostName(last.id)} has all layers` : 'no downloads in progress'} />
       <${Stat} label="From the upstream" value=${amount(fetched)} note="for an image of ${bytes(hosts[0].total)}" />
       <${Stat} label="Shared between hosts" value=${amount(shared)} note="${percent(shared / (shared + fetched))} of ${swarm.unrecorded ? 'the recorded transfers' : 'all data transferred'}" />

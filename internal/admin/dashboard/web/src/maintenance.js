@@ -70,6 +70,12 @@ export function DrainStatus({ member }) {
   const last = useDocument(drainPath(member.id)); // the farm's status does not include failed drains
   const drain = member.node?.drain;
   const summary = status.value?.drains?.[member.id];
+  if (drain && offline.value) {
+    return html`<p class="card muted">The state of the drain is unknown while this page is disconnected.</p>`;
+  }
+  if (drain?.drained && member.reboot_risks) {
+    return html`<p class="card alarm warn">This host is out of service, but it is not safe to reboot it now.</p>`;
+  }
   if (drain?.drained) {
     return html`<p class="card alarm good">${prose(summary)}</p>`;
   }

@@ -17,16 +17,18 @@ export function linkRates(before, now) {
   return [served, n => n.upstream.bytes_received].map(f => sum(nodes, n => f(n) - f(old.get(n.id))) / secondsBetween(before.collected_at, now.collected_at));
 }
 
-// progressOf returns the progress of a host with the platform of which it has most. old is its report of some seconds ago, if any.
+// progressOf returns the progress of a host with the platform that it is receiving, or of which it has most.
+// old is its report of some seconds ago, if any.
 function progressOf(swarm, host, old, seconds) {
   const bytesOf = (h, platform) => sum(platform, i => h.layers?.[i].bytes ?? 0);
+  const isReceiving = platform => platform.some(i => host.layers?.[i].receiving);
   const sizeOf = platform => sum(platform, i => swarm.layers[i].size), largest = Math.max(...swarm.platforms.map(sizeOf));
   const platforms = swarm.platforms.filter(p => sizeOf(p) >= largest / 100); // the tiny ones are attestations
-  const platform = platforms.reduce((best, p) => (bytesOf(host, p) > bytesOf(host, best) ? p : best));
+  const platform = (platforms.some(isReceiving) ? platforms.filter(isReceiving) : platforms).reduce((best, p) => (bytesOf(host, p) > bytesOf(host, best) ? p : best));
   const layers = platform.map(i => ({ ...swarm.layers[i], bytes: 0, ...host.layers?.[i] }));
   const total = sizeOf(platform), bytes = bytesOf(host, platform);
   const perSecond = f => (old?.layers && seconds > 0 ? Math.max(0, f(host) - f(old)) / seconds : undefined);
-  const state = !host.layers ? 'silent' : bytes === total ? 'ready' : layers.some(l => l.receiving) ? 'receiving' : 'idle';
+  const state = !host.layers ? 'silent' : host.ready ? 'ready' : layers.some(l => l.receiving) ? 'receiving' : 'idle';
   const sources = [...sourcesOf(host)].filter(([, n]) => n > 0).sort((a, b) => b[1] - a[1])
     .map(([id, n]) => ({ id, bytes: n, active: state === 'receiving' && perSecond(h => sourcesOf(h).get(id) ?? 0) > 0 }));
   const speed = state === 'receiving' ? perSecond(h => bytesOf(h, platform)) : 0;

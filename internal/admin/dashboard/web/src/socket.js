@@ -3,6 +3,10 @@
 
 const PROTOCOL = 'pullonce';
 
+/** Explains why the WebSocket fails although ordinary requests succeed. */
+export const PROXY_PROBLEM = 'it responds to HTTP requests, but not to WebSocket requests. A reverse proxy must ' +
+  'forward the Upgrade and Connection headers, and if it changes the Host header, it must change Origin to match';
+
 // The node's clock minus performance.now(), in milliseconds. A delayed event makes it too low, never too high.
 let clockOffset = Date.now() - performance.now();
 
@@ -22,11 +26,12 @@ function protocols(token) {
 
 /**
  * Passes each event to handle, until the connection closes or the signal aborts. It fails if handle throws an error.
+ * The result reports whether the connection was established.
  * @param {string} query
  * @param {string} token consists of visible ASCII characters, and is empty while the page is locked
  * @param {AbortSignal} signal
  * @param {(name: string, data: unknown) => void} handle
- * @returns {Promise<void>}
+ * @returns {Promise<boolean>}
  */
 export function receiveEvents(query, token, signal, handle) {
   const url = new URL(`v1/events?${query}`, location.href);
@@ -36,6 +41,10 @@ export function receiveEvents(query, token, signal, handle) {
   signal.addEventListener('abort', close);
 
   return new Promise((resolve, reject) => {
+    let wasOpen = false;
+    socket.onopen = () => {
+      wasOpen = true;
+    };
     socket.onmessage = message => {
       try {
         const { name, data, sent } = JSON.parse(message.data);
@@ -48,7 +57,7 @@ export function receiveEvents(query, token, signal, handle) {
     };
     socket.onclose = () => {
       signal.removeEventListener('abort', close);
-      resolve();
+      resolve(wasOpen);
     };
   });
 }

@@ -3,7 +3,7 @@ import { computed, effect, signal } from '@preact/signals';
 import { useEffect, useRef, useState } from 'preact/hooks';
 import { images, status } from './documents.js';
 import { collator, linkRates } from './model.js';
-import { receiveEvents } from './socket.js';
+import { PROXY_PROBLEM, receiveEvents } from './socket.js';
 
 const hash = signal(location.hash), visible = signal(!document.hidden);
 addEventListener('hashchange', () => { hash.value = location.hash; });
@@ -61,12 +61,13 @@ const handlers = {
   },
 };
 
-// listen handles events until the stream ends. A silent node must not look healthy.
+// listen handles events until the stream ends, and returns whether it was established.
+// A silent node must not look healthy.
 async function listen(query, abort) {
   const watch = () => setTimeout(() => { offline.value = 'timed out waiting for data'; }, 20_000 + 30 * (status.peek()?.members.length ?? 0));
   let timer = watch();
   try {
-    await receiveEvents(query, token.peek(), abort, (name, data) => {
+    return await receiveEvents(query, token.peek(), abort, (name, data) => {
       handlers[name]?.(data);
       clearTimeout(timer);
       [timer, offline.value] = [watch(), ''];
@@ -79,12 +80,19 @@ async function listen(query, abort) {
 // follow listens, and connects again after each failure, until abort. A failure locks the page: while the node is down, any user of its host
 // can listen on its port, and would get the admin token.
 async function follow(query, abort) {
+  // A node that starts between a failed WebSocket and the next request must not be mistaken for a proxy problem.
+  let wasReachable = false;
   while (!abort.aborted) {
-    const failure = await listen(query, abort).catch(e => e.message);
+    let failure;
+    const wasOpen = await listen(query, abort).catch(e => { failure = e.message; });
     if (abort.aborted) return;
     [offline.value, token.value] = [failure ?? (offline.peek() || 'the connection was closed'), ''];
     // A browser does not reveal why a WebSocket failed, but an ordinary request does.
-    await request('events', { signal: abort }).catch(e => { if (!abort.aborted) offline.value = e.message; });
+    const problem = await request('events', { signal: abort }).then(() => '', e => e.message);
+    if (abort.aborted) return;
+    if (problem) offline.value = problem;
+    else if (wasReachable && !wasOpen && !failure) offline.value = PROXY_PROBLEM;
+    wasReachable = !problem;
     await new Promise(resolve => setTimeout(resolve, 2000));
   }
 }

@@ -83,9 +83,9 @@ export async function pretendLargeFarm(page) {
   Object.assign(status.totals, { members: 1000, answered: 980 });
   const hosts = ids.map((id, i) => {
     const bytes = size * (i % 100 === 3 ? 0.125 : Math.min(1, 0.75 + (i % 4) / 8)), pieces = '9'.repeat(8 * bytes / size).padEnd(8, '0');
-    return isGone(i) ? { id, error: 'is gone' } : { id, layers: [{ bytes, receiving: true, pieces }], from_peers: { [ids.at(i - 1)]: bytes } };
+    return isGone(i) ? { id, error: 'is gone' } : { id, ready: bytes === size, layers: [{ bytes, receiving: true, pieces }], from_peers: { [ids.at(i - 1)]: bytes } };
   });
-  const swarm = { image: 'docker.io/large:1', at: status.collected_at, layers: [{ digest: 'sha256:0', size }], platforms: [[0]], hosts, upstream_bytes: 0, peer_bytes: 900 * size };
+  const swarm = { image: 'docker.io/large:1', at: status.collected_at, layers: [{ digest: 'sha256:0', size }], platforms: [[0]], hosts, ready: hosts.filter(h => h.ready).length, counted: 1000, upstream_bytes: 0, peer_bytes: 900 * size };
   const events = Object.entries({ status, images: { hidden: 0 }, swarm }).map(([name, data]) => JSON.stringify({ name, data, sent: status.collected_at }));
   let pretending = true;
   await page.routeWebSocket(/v1\/events/, socket => {

@@ -7,8 +7,8 @@ const time = second => new Date(1000 * second).toISOString();
 const swarm = (second, slowBytes) => ({
   at: time(second), layers: [{ size: 1000 }], platforms: [[0]],
   hosts: [
-    { id: 'a', layers: [{ bytes: 1000 }], from_upstream: 1000 },
-    { id: 'b', layers: [{ bytes: 1000 }], from_peers: { a: 1000 } },
+    { id: 'a', ready: true, layers: [{ bytes: 1000 }], from_upstream: 1000 },
+    { id: 'b', ready: true, layers: [{ bytes: 1000 }], from_peers: { a: 1000 } },
     { id: 'c', layers: [{ bytes: slowBytes, receiving: true }], from_peers: { a: 100, b: slowBytes - 100 }, limit: 50 },
     { id: 'd', error: 'is gone' },
   ],

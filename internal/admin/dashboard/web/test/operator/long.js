@@ -5,8 +5,10 @@ import test from 'node:test';
 import { setTimeout as sleep } from 'node:timers/promises';
 import { eventually, nodes, pull } from '../farm.js';
 import { runContainer } from './docker.js';
+import { startProxy } from './proxy.js';
 import {
-  button, cacheImage, card, enterToken, open, openUnlocked, p2pctl, publish, restartNode, row, short, shows, stat,
+  button, cacheImage, card, enterToken, memberOf, open, openUnlocked, p2pctl, publish, restartNode, row, short, shows,
+  startNode, stat, stopNode, tryP2pctl,
 } from './tools.js';
 
 const MiB = 2 ** 20;
@@ -22,6 +24,47 @@ test('a deployment on more than 12 hosts', async () => {
   const labels = await page.locator('.node:not(.upstream) .name').allTextContents();
   const shown = names.slice(0, 12).map(name => name.split('.')[0]);
   assert.deepEqual(labels, [...shown, `${nodes.length - 12} others`]);
+});
+
+test('the ready hosts are those of p2pctl warm with --hosts and --engine', async () => {
+  await publish('shop/canary', '1', MiB);
+  const command = ['warm', 'shop/canary:1', '--wait', '100%', '--hosts', `${nodes[3].name},${nodes[4].name}`];
+  assert.match(await p2pctl(...command), /2 of 2 hosts ready/);
+  const page = await open('deployment');
+  await shows(page.locator('h1'), 'shop/canary');
+  await shows(stat(page, 'Hosts ready'), '2 of 2', `${nodes.length - 2} not counted`);
+
+  const { code, output } = await tryP2pctl(...command, '--engine');
+  assert.equal(code, 1, output);
+  await shows(stat(page, 'Hosts ready'), '0 of 2');
+  await shows(page.locator('.hosts'), 'cached, but not ready');
+});
+
+test('a reverse proxy that breaks the WebSocket is reported', async t => {
+  for (const forwardsUpgrade of [false, true]) {
+    const page = await open('overview', { admin: await startProxy(t, nodes[0].admin, forwardsUpgrade) });
+    await shows(page.locator('main [role=alert]'), 'WebSocket', 'reverse proxy', 'Upgrade', 'Origin');
+  }
+});
+
+test('a drained server is not shown as safe after another server fails', async () => {
+  const drained = await memberOf(1);
+  const verdict = (await p2pctl('node', 'drain', drained.name)).trim();
+  const page = await open(`hosts?id=${drained.id}`);
+  const pageOnFailingServer = await open(`hosts?id=${drained.id}`, nodes[2]);
+  await shows(page.locator('.alarm.good'), verdict);
+  await shows(pageOnFailingServer.locator('.alarm.good'), verdict);
+
+  await stopNode(2);
+  try {
+    await shows(card(page, 'If you reboot this host'), 'no quorum');
+    await shows(pageOnFailingServer.locator('main'), 'No connection');
+    assert.equal(await page.locator('.alarm.good').count(), 0);
+    assert.equal(await pageOnFailingServer.locator('.alarm.good').count(), 0);
+  } finally {
+    await p2pctl('node', 'drain', '--cancel', drained.name); // the farm does not settle during a drain
+    await startNode(2);
+  }
 });
 
 test('long names fit the window', async () => {
