@@ -19,9 +19,6 @@ import (
 	"github.com/pullonce/pullonce/transfer/swarm"
 )
 
-// dialPatience is how long a node without any source of pieces waits for its chosen neighbours before it tries others.
-const dialPatience = 50 * time.Millisecond
-
 // An announcer runs the Exchange streams, on which neighbours tell each other which pieces they have.
 type announcer struct {
 	*pieceTable
@@ -32,6 +29,7 @@ type announcer struct {
 
 	offered    bool          // whether a parent has already offered neighbours
 	offeredAt  time.Duration // when it did so
+	chosen     []string      // offered nodes that were dialed at once
 	spare      []string      // offered nodes that have not been needed yet
 	wasSeeding bool          // the seeding state last announced
 }
@@ -54,8 +52,8 @@ func (a *announcer) choose(offered []string) []string {
 	fresh := min(len(offered), max(1, wanted-len(shared))) // use at least one offered node to keep the swarm connected
 	a.offered = true
 	a.offeredAt = a.now()
-	a.spare = offered[fresh:]
-	return slices.Concat(shared, offered[:fresh])
+	a.chosen, a.spare = offered[:fresh], offered[fresh:]
+	return slices.Concat(shared, a.chosen)
 }
 
 // findNeighbours looks for more neighbours when the fetcher needs them. If pieces have stopped arriving, it also
@@ -66,14 +64,7 @@ func (a *announcer) findNeighbours(now time.Duration) {
 		a.neighbours.useStandby(a.fetcher)
 	}
 
-	if a.role.Passive {
-		return
-	}
-
-	if len(a.spare) > 0 && a.isWaitingForDials(now) {
-		a.useSpare()
-	}
-	if !a.fetcher.NeedsPeers(now) {
+	if a.role.Passive || !a.fetcher.NeedsPeers(now) {
 		return
 	}
 
@@ -85,18 +76,6 @@ func (a *announcer) findNeighbours(now time.Duration) {
 	default:
 		a.observer.NeedsNeighbours()
 	}
-}
-
-// isWaitingForDials reports whether no neighbour has offered a piece yet, and some chosen nodes have not responded.
-// They may have failed before gossip noticed, and the neighbours that did respond may be waiting for the same nodes.
-func (a *announcer) isWaitingForDials(now time.Duration) bool {
-	hasSource := a.fetcher.Count() > 0 || a.fetcher.Outstanding() > 0 || a.fetcher.HasCandidates()
-	return !hasSource && now >= a.offeredAt+dialPatience && a.neighbours.connecting() > 0 && !a.peers.IsCPUStarved()
-}
-
-func (a *announcer) useSpare() {
-	a.connect(a.spare)
-	a.spare = nil
 }
 
 // isBusy reports whether local CPU contention could explain late pieces. Connecting to more neighbours would then only
@@ -126,6 +105,7 @@ func (a *announcer) connect(ids []string) {
 			a.mu.Lock()
 			n.dialing = false
 			a.mu.Unlock()
+			a.Notify()
 
 			if a.ctx.Err() == nil {
 				a.log.Debug("peer left the swarm", slog.String("peer", n.node.ID), slog.Any("error", err))

@@ -169,7 +169,7 @@ func (x *Exchange) step() time.Duration {
 	}
 
 	x.streams.findNeighbours(now)
-	wait := min(x.downloads.requestPieces(now), x.uploads.scatterPieces(now))
+	wait := min(x.downloads.requestPieces(now), x.uploads.scatterPieces(now), x.streams.replaceUnreachable(now))
 	x.streams.announcePieces(now)
 
 	if at, ok := x.fetcher.NextWake(now); ok {

@@ -3,6 +3,7 @@ package farmtest
 import (
 	"fmt"
 	"slices"
+	"sync"
 	"testing"
 	"time"
 
@@ -49,25 +50,34 @@ func TestPullSkipsUnreachableHolders(t *testing.T) {
 }
 
 // The hosts of a wave connect to each other, but must still fall back to the owner if all other holders have failed.
-func TestWaveSkipsUnreachableHolders(t *testing.T) {
-	testfarm.Test(t, func(t *testing.T) {
-		f := testfarm.Start(t, testfarm.Options{Servers: 2, Agents: 8})
-		holders, wave := f.Nodes[2:6], f.Nodes[6:]
-		d := testfarm.PutOwnedBy(t, f, f.Nodes[0], 1, 4*mib)
-		testfarm.PullAt(t, testfarm.AppRepo, d, holders...)
-		time.Sleep(time.Minute) // wait for the swarms to close
+func TestWaveSkipsFailedHolders(t *testing.T) {
+	for name, fail := range map[string]func(*testfarm.Farm, ...*testfarm.Node){
+		"without power": (*testfarm.Farm).CutPower,
+		"killed":        (*testfarm.Farm).Kill,
+	} {
+		t.Run(name, func(t *testing.T) {
+			testfarm.Test(t, func(t *testing.T) {
+				f := testfarm.Start(t, testfarm.Options{Servers: 2, Agents: 11})
+				wave, holders := f.Nodes[1:7], f.Nodes[7:]
+				d := testfarm.PutOwnedBy(t, f, f.Nodes[0], 1, 2*mib)
+				testfarm.PullAt(t, testfarm.AppRepo, d, holders...)
+				time.Sleep(time.Minute) // wait for the swarms to close
 
-		firstLayer := testfarm.PutOwnedBy(t, f, f.Nodes[1], 500, 4*mib)
-		testfarm.PullAt(t, testfarm.AppRepo, firstLayer, wave...)
-		for _, n := range holders {
-			n.Host.Disconnect()
-			defer n.Host.Reconnect()
-		}
+				firstLayer := testfarm.PutOwnedBy(t, f, f.Nodes[1], 500, 4*mib)
+				testfarm.PullAt(t, testfarm.AppRepo, firstLayer, wave...)
 
-		began := time.Now()
-		testfarm.PullAt(t, testfarm.AppRepo, d, wave...)
-		testfarm.WantWithin(t, "the wave", time.Since(began), 500*time.Millisecond)
-	})
+				// Start the wave before gossip reports the failures.
+				var failing sync.WaitGroup
+				defer failing.Wait()
+				failing.Go(func() { fail(f, holders...) })
+				time.Sleep(time.Millisecond)
+
+				began := time.Now()
+				testfarm.PullAt(t, testfarm.AppRepo, d, wave...)
+				testfarm.WantWithin(t, "the wave", time.Since(began), 500*time.Millisecond)
+			})
+		})
+	}
 }
 
 // The owner also pushes pieces to a large wave that starts while the first host's swarm is still open.
