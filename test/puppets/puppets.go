@@ -31,6 +31,7 @@ import (
 	"github.com/pullonce/pullonce/internal/farm/member"
 	"github.com/pullonce/pullonce/internal/farm/peers"
 	"github.com/pullonce/pullonce/internal/farm/trust/token"
+	"github.com/pullonce/pullonce/internal/support/hostnet"
 )
 
 // A Crowd is the set of puppets in a farm. All puppets share three sockets, and the destination IP address determines
@@ -199,7 +200,7 @@ func (c *Crowd) at(local net.Addr) *puppet {
 // listen opens a free TCP port on all addresses, so that one socket can serve every puppet. This is safe because
 // clients cannot use the port without the farm's keys.
 func listen(ctx context.Context) (net.Listener, error) {
-	return (&net.ListenConfig{Control: peers.SocketOptions}).Listen(ctx, "tcp4", ":0")
+	return hostnet.OS{}.Listen(ctx, "tcp4", ":0", peers.SocketOptions)
 }
 
 func portOf(a net.Addr) uint16 { return netip.MustParseAddrPort(a.String()).Port() }
