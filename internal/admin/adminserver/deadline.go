@@ -41,7 +41,8 @@ func (h *Handler) reachInTime(ctx context.Context, r *http.Request, id string) e
 
 	_, err = h.node.DrainProgress(ctx, id)
 	if !time.Now().Before(deadline) {
-		return newError(http.StatusRequestTimeout, codeTooLate, "the host did not respond in time, so nothing was changed")
+		return newError(http.StatusRequestTimeout, codeTooLate,
+			"the host did not respond in time, so nothing was changed")
 	}
 	return err
 }

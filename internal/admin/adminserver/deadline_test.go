@@ -76,7 +76,7 @@ func TestDeadlineCoversDrainOfSuspendedHost(t *testing.T) {
 			w := get(socketHandler(f), "/v1/nodes/drain", postWithin(5*time.Second))
 
 			if hasRun := len(f.calls) > 0; w.Code != want || hasRun != (want == http.StatusOK) {
-				t.Errorf("drain of a host that is suspended for %v = %d, with changes %q; want %d, and a change only with 200",
+				t.Errorf("drain after a suspension of %v = %d, changes %q; want %d, and a change only with 200",
 					suspension, w.Code, f.calls, want)
 			}
 		}
