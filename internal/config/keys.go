@@ -193,9 +193,11 @@ func (s *settings) keys() []Key { //nolint:funlen // a table
 			Path:  "admin.socket",
 			Flag:  "admin-socket",
 			field: single(&n.AdminSocket, `path, or "" to disable`, anyText),
-			Default: "<data_dir>/p2pd.sock; /run/p2pd/p2pd.sock if /run/p2pd exists " +
-				"and p2pd runs as the service user or uses /var/lib/p2pd",
-			Help: "Path of the Unix socket that p2pctl uses to access the admin API.",
+			Default: "/run/p2pd/p2pd.sock in a system-wide installation; " +
+				"otherwise <data_dir>/p2pd.sock",
+			Help: "Path of the Unix socket that p2pctl uses to access the admin API. An installation is system-wide " +
+				"if it meets two conditions: /run/p2pd exists, and /var/lib/p2pd is either the data directory or " +
+				"owned by the non-root user that runs p2pd.",
 		},
 		{
 			Path:  "admin.token_file",

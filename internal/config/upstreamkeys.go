@@ -13,7 +13,7 @@ func (u *upstreamSettings) keys(name string) []Key { //nolint:funlen // a table
 		{
 			Path:    "url",
 			field:   single(&c.URL, "URL", upstreamURL),
-			Default: "https://<name>; https://registry-1.docker.io for docker.io",
+			Default: "https://registry-1.docker.io for docker.io, otherwise https://<name>",
 			Help: "URL of the upstream registry. If all repositories are under one project, append `/v2/` and the " +
 				"project name, as in `https://harbor.example.com/v2/proxy`. Otherwise, if the URL specifies another " +
 				"host, that server must accept the upstream's name in the query parameter `ns`.",
@@ -96,14 +96,14 @@ func (u *upstreamSettings) keys(name string) []Key { //nolint:funlen // a table
 		{
 			Path:    "auth_realm",
 			field:   single(&c.AuthRealm, "URL", optional(realmURL)),
-			Default: "from the upstream's challenge; " + dockerHubRealm + " for docker.io",
+			Default: dockerHubRealm + " for docker.io, otherwise the URL that the upstream specifies",
 			Help: "URL of the upstream's token service. Clients are directed to this URL to authenticate, and the " +
 				"node may send the farm's credentials to it.",
 		},
 		{
 			Path:    "auth_service",
 			field:   textField(&c.AuthService),
-			Default: "none; " + dockerHubService + " for docker.io",
+			Default: dockerHubService + " for docker.io, otherwise none",
 			Help:    "Service name that identifies the upstream in requests to its token service.",
 		},
 		{
