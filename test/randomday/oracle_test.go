@@ -8,7 +8,7 @@ import (
 
 // This file is the oracle of the model test. It describes what a pull may return, given the events in a repository's
 // story. Read it together with "When a registry fails" and "Commands and registry changes" in docs/failures.md. Each
-// exception is marked with the name that it has on that page.
+// exception is marked with the situation that describes it on that page.
 
 // An outcome is what must happen to a request for one part of an image.
 type outcome string
@@ -27,7 +27,8 @@ func (m *model) verdict(pull step, v *version, p part) outcome {
 	switch {
 	case slices.Contains(v.blocked, p):
 		return refused
-	case m.farm.hasUplink && byDigest && user == anonymous && m.wasJustOpened(): // exception: just made public
+	// Exception: a repository has just become public.
+	case m.farm.hasUplink && byDigest && user == anonymous && m.wasJustOpened():
 		return either
 	case m.farm.hasUplink && m.mayRead(user):
 		return served
@@ -168,7 +169,8 @@ func (m *model) timePassed() {
 
 	for _, v := range m.versions {
 		v.exposed = v.exposed || m.isOpen()
-		v.available = v.available && (m.isOpen() || !m.isShared) // exception: unreadable shared repository
+		// Exception: the farm lost access to a shared repository.
+		v.available = v.available && (m.isOpen() || !m.isShared)
 	}
 
 	if m.isKept {
@@ -195,7 +197,8 @@ func (m *model) mayHavePolled() {
 		return
 	}
 
-	// Exception: unnoticed withdrawal. A rule that moves to a formerly public version overrides an earlier denial.
+	// Exception: a tag was deleted or made private.
+	// A rule that moves to a formerly public version overrides an earlier denial.
 	hasJob := m.isOnlyKept(target) && !m.mayLackJob
 	mayMove := !hasJob && target.exposed
 	if m.isOpen() || mayMove {
@@ -220,12 +223,12 @@ func (m *model) polled() {
 	m.mayLackJob = false
 
 	m.seenBeforePolls = m.seenBeforePolls.with(m.lastSeen)
-	if !m.tagged.wasDisplaced { // exception: unchanged poll
+	if !m.tagged.wasDisplaced { // exception: a tag changed and changed back
 		m.lastSeen = nil
 	}
 	m.lastSeen = m.lastSeen.with(only(m.tagged))
 
-	if m.seenWithCredentials != nil { // exception: formerly private
+	if m.seenWithCredentials != nil { // exception: a repository was private at some point
 		m.lastSeen[nil] = true
 		return
 	}
@@ -237,7 +240,7 @@ func (m *model) polled() {
 func (m *model) sawTag() {
 	m.seenBeforePolls = nil
 	if !m.isOpen() || m.tagged == nil {
-		m.lastSeen = only(nil).with(m.pinnedWhilePrivate) // exception: ended pin or keep rule
+		m.lastSeen = only(nil).with(m.pinnedWhilePrivate) // exception: a pin or keep rule has ended
 		return
 	}
 
@@ -247,7 +250,7 @@ func (m *model) sawTag() {
 
 // sawTagWithCredentials records that the farm asked the registry for a private or deleted tag on behalf of the reader.
 func (m *model) sawTagWithCredentials() {
-	m.lastSeen[nil] = true // exception: unnoticed withdrawal
+	m.lastSeen[nil] = true // exception: a tag was deleted or made private
 	if m.tagged != nil {
 		m.seenWithCredentials = only(m.tagged)
 	}
@@ -256,7 +259,7 @@ func (m *model) sawTagWithCredentials() {
 // mayHaveSeenTag records that a command may have asked for the tag.
 func (m *model) mayHaveSeenTag() {
 	m.lastSeen = m.lastSeen.with(only(m.tagged))
-	if !m.isOpen() { // exception: unnoticed withdrawal
+	if !m.isOpen() { // exception: a tag was deleted or made private
 		m.lastSeen[nil] = true
 	}
 }
@@ -268,7 +271,8 @@ func (m *model) farmMayHaveRead() {
 	}
 }
 
-// credentialsMayHaveRead records that the farm may have marked parts as private (exception: formerly private).
+// credentialsMayHaveRead records that the farm may have marked parts as private
+// (exception: a repository was private at some point).
 func (m *model) credentialsMayHaveRead() {
 	if m.isOpen() || !m.farm.hasUplink {
 		return
@@ -284,7 +288,7 @@ func (m *model) credentialsMayHaveRead() {
 // servedPart records that a client received one part of v.
 func (m *model) servedPart(v *version, p part) {
 	v.hasManifest = v.hasManifest || p == manifest
-	if p != index && v.exposed && !v.hasManifest { // exception: uncached manifest
+	if p != index && v.exposed && !v.hasManifest { // exception: a removed image had no cached manifest
 		v.hasUnlistedBlobs = true
 	}
 }
@@ -334,7 +338,7 @@ func (m *model) pinnedTo(v *version) {
 		m.pinned.warm = false
 	}
 	m.pinned = v
-	m.lastSeen = m.lastSeen.with(only(v)) // exception: ended pin or keep rule
+	m.lastSeen = m.lastSeen.with(only(v)) // exception: a pin or keep rule has ended
 	if !m.isOpen() {
 		m.pinnedWhilePrivate = m.pinnedWhilePrivate.with(only(v))
 	}
@@ -343,7 +347,8 @@ func (m *model) pinnedTo(v *version) {
 	v.mayBeKept = v.mayBeKept || m.isKept
 }
 
-// keptVersionReleased records that the keep rule no longer supplies its digest (exception: ended pin or keep rule).
+// keptVersionReleased records that the keep rule no longer supplies its digest
+// (exception: a pin or keep rule has ended).
 func (m *model) keptVersionReleased() { m.lastSeen = m.lastSeen.with(m.seenBeforePolls) }
 
 // unkept records that the keep rule was removed.
@@ -376,7 +381,7 @@ func (m *model) blocked(v *version, incomplete bool) {
 func (m *model) removed(v *version) {
 	v.available = false
 	v.warm = false
-	v.exposed = v.exposed && m.farm.serversOff > 0 // exception: missed removal
+	v.exposed = v.exposed && m.farm.serversOff > 0 // exception: a host missed a removal
 	v.hasUnlistedBlobs = v.hasUnlistedBlobs && !v.hasManifest
 	v.hasManifest = false
 
@@ -384,10 +389,10 @@ func (m *model) removed(v *version) {
 		m.lastSeen[nil] = true
 	}
 
-	// Exception: removal in a shared repository.
+	// Exception: an image was removed from a shared repository.
 	m.baseStaysShared = m.baseStaysShared || (m.isShared && len(m.versions) > 1)
 
-	// Exception: common layer.
+	// Exception: a removed image shared a layer.
 	canRecheck := m.farm.hasUplink && m.isOpen() && m.farm.serversOff == 0
 	for _, other := range m.versions {
 		isRechecked := canRecheck && !other.predatesServer
