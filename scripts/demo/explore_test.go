@@ -47,8 +47,11 @@ func TestSystemExploreModePrintsWorkingCommands(t *testing.T) {
 
 	status := find(`  (p2pctl status)`)
 	pull := find(`  (curl .*)`)
+	dashboard := find(`Dashboard: (.*)`)
+	tokenFile := shellQuote(find(`Admin token file, to unlock the dashboard: (.*)`))
 	for _, step := range []struct{ commands, want string }{
-		{"curl -fsS " + find(`Dashboard: (.*)`), "<title>"},
+		{"curl -fsS " + dashboard, "<title>"},
+		{`curl -fsS -H "Authorization: Bearer $(cat ` + tokenFile + `)" ` + dashboard + "v1/events", ""},
 		{status, "3 members"},
 		{"! " + status + " | grep 'container engine'", ""},
 		{pull, ""},

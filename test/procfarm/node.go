@@ -82,7 +82,7 @@ func newNode(cfg Config, i int, taken map[string]bool) (*Node, error) {
 	if err := os.MkdirAll(n.Dir, 0o755); err != nil {
 		return nil, err
 	}
-	return n, os.WriteFile(n.secretFile(), []byte(n.secret), 0o600)
+	return n, os.WriteFile(n.AdminTokenFile(), []byte(n.secret), 0o600)
 }
 
 func nodeDir(cfg Config, i int) string { return filepath.Join(cfg.Dir, fmt.Sprintf("node-%d", i)) }
@@ -121,7 +121,7 @@ func (n *Node) environment() []string {
 		"P2PD_REGISTRY_LISTEN=" + n.listen.registry, "P2PD_PEER_LISTEN=" + n.listen.peer,
 		"P2PD_GOSSIP_LISTEN=" + n.listen.gossip,
 		"P2PD_ADMIN_LISTEN=" + n.listen.admin, "P2PD_ADMIN_SOCKET=" + n.socket,
-		"P2PD_ADMIN_TOKEN_FILE=" + n.secretFile(),
+		"P2PD_ADMIN_TOKEN_FILE=" + n.AdminTokenFile(),
 		"P2PD_CACHE_MIN_FREE=1MiB", "P2PD_HOSTED_MIN_FREE=1MiB", // the disk may be nearly full
 		"P2PD_HOSTED_ANONYMOUS_WRITES=true",
 		"PULLONCE_DEMO=true",
@@ -147,7 +147,8 @@ func (n *Node) IsServer() bool {
 	return n.server
 }
 
-func (n *Node) secretFile() string { return filepath.Join(n.Dir, "admin-token") }
+// AdminTokenFile returns the path of the file that contains the node's admin token.
+func (n *Node) AdminTokenFile() string { return filepath.Join(n.Dir, "admin-token") }
 
 // Start launches a stopped node with its existing data and addresses. It does not wait for the node to join the farm.
 // The env argument lists extra environment variables as NAME=VALUE, which override the configuration file.
