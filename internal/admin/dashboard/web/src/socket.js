@@ -5,7 +5,8 @@ const PROTOCOL = 'pullonce';
 
 /** Explains why the WebSocket fails although ordinary requests succeed. */
 export const PROXY_PROBLEM = 'it responds to HTTP requests, but not to WebSocket requests. A reverse proxy must ' +
-  'forward the Upgrade and Connection headers, and if it changes the Host header, it must change Origin to match';
+  'forward the Upgrade and Connection headers. If it changes the Host header, it must change Origin to match, but ' +
+  "only if Origin is the proxy's own origin";
 
 // The node's clock minus performance.now(), in milliseconds. A delayed event makes it too low, never too high.
 let clockOffset = Date.now() - performance.now();

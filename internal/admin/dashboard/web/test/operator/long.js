@@ -44,6 +44,9 @@ test('a reverse proxy that breaks the WebSocket is reported', async t => {
   for (const forwardsUpgrade of [false, true]) {
     const page = await open('overview', { admin: await startProxy(t, nodes[0].admin, forwardsUpgrade) });
     await shows(page.locator('main [role=alert]'), 'WebSocket', 'reverse proxy', 'Upgrade', 'Origin');
+
+    // A proxy that rewrites every Origin header would let any website read the events.
+    await shows(page.locator('main [role=alert]'), "only if Origin is the proxy's own origin");
   }
 });
 
