@@ -29,6 +29,10 @@ func sections() []section {
 	}
 }
 
+const rollingIntro = "The first host gets the image from the upstream, and later hosts get it from the farm. In " +
+	"`rolling`, all links have the\nsame speed, so cold and warm pulls take about equally long. A host that receives " +
+	"100% of the data that it needed has\nwasted no bandwidth.\n\n"
+
 // sectionTables returns a heading and a table for each section that has results.
 func sectionTables(results []*result) (string, error) {
 	var text strings.Builder
@@ -44,6 +48,9 @@ func sectionTables(results []*result) (string, error) {
 		case distantFigure:
 			intro = distantIntro
 			table, err = distantGrid(rows)
+		case "rolling":
+			intro = rollingIntro
+			table = s.table(results)
 		case scaleFigure, wavesFigure:
 			intro = scaleIntro
 			table, err = scaleGrid(rows)

@@ -70,7 +70,8 @@ func (d *demo) printCommands(f *farm, s *mockHub) {
 	d.say("\nPreload the image on all nodes:")
 	d.say("  p2pctl warm %s", d.image)
 
-	d.say("\nTo simulate a failure, kill %s, then check the status and pull again:", last.HostName)
+	d.say("\nTo simulate a failure, kill %s (%s), then check the status and pull again:",
+		last.HostName, last.Registry)
 	d.say("  kill -9 %d", last.PID())
 }
 
