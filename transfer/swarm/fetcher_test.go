@@ -436,18 +436,20 @@ func TestFetcherHedgesRequestToDegradedPeer(t *testing.T) {
 	}
 }
 
-// A request moves to another peer only if that peer is known to be several times as fast.
+// A request moves to another peer only if that peer is known to be several times as fast, and has nothing else to send.
 func TestFetcherHedgesOutpacedRequest(t *testing.T) {
 	const count, slow, fast = 4, 1, 2
 	for _, c := range []struct {
 		name     string
-		timed    int     // the piece that the fast peer delivers in 10 ms
-		received float64 // the share of its piece that the slow peer sends in that time
+		timed    int      // the piece that the fast peer delivers in 10 ms
+		received float64  // the share of its piece that the slow peer sends in that time
+		offered  []uint32 // the pieces that the fast peer then announces
 		want     bool
 	}{
-		{"much slower", 1, 0.05, true},
-		{"slightly slower", 1, 0.3, false},
-		{"only last piece timed", count - 1, 0.05, false}, // it may be tiny
+		{"much slower", 1, 0.05, []uint32{0}, true},
+		{"slightly slower", 1, 0.3, []uint32{0}, false},
+		{"only last piece timed", count - 1, 0.05, []uint32{0}, false}, // it may be tiny
+		{"other pieces remain", 1, 0.05, []uint32{0, 2}, false},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			f := newFetcher(count)
@@ -455,7 +457,7 @@ func TestFetcherHedgesOutpacedRequest(t *testing.T) {
 			f.AddPeer(fast, swarm.PeerInfo{}, bitmap(count, c.timed))
 			f.Next(0, 2)
 			f.Received(fast, c.timed, 10*ms)
-			f.Have(fast, []uint32{0})
+			f.Have(fast, c.offered)
 
 			f.SetReceived(slow, 0, c.received, 10*ms)
 			got := f.Next(10*ms, 1)

@@ -221,7 +221,8 @@ const outpacedFactor = 6
 // that rate the piece needs much longer than a request to another neighbour, the request becomes overdue.
 //
 // A deadline alone cannot detect a slow neighbour in time, because a small blob has few pieces, and all of them are
-// requested at the start.
+// requested at the start. The rule applies only when no other piece can be requested. Before then, a duplicate would
+// take bandwidth from a new piece.
 func (f *Fetcher) SetReceived(p Peer, piece int, pieces float64, now time.Duration) {
 	s, ok := f.slotOf[p]
 	i := f.pending.find(piece, s)
@@ -238,7 +239,7 @@ func (f *Fetcher) SetReceived(p Peer, piece int, pieces float64, now time.Durati
 
 	// The neighbour sends all requested pieces concurrently, so each gets a share of the data.
 	done := pieces / float64(f.slots[s].inFlight+f.slots[s].late)
-	pd.outpaced = elapsed.Seconds()*(1-done) > outpacedFactor*elsewhere.Seconds()*done
+	pd.outpaced = !f.HasCandidates() && elapsed.Seconds()*(1-done) > outpacedFactor*elsewhere.Seconds()*done
 }
 
 // fastestOf returns the lowest mean time per piece of the given neighbours, or 0 if none is known.
