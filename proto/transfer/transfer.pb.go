@@ -813,7 +813,7 @@ type PieceRequest struct {
 	Piece         int32                  `protobuf:"varint,3,opt,name=piece,proto3" json:"piece,omitempty"`
 	Node          string                 `protobuf:"bytes,4,opt,name=node,proto3" json:"node,omitempty"`
 	OnlySource    bool                   `protobuf:"varint,5,opt,name=only_source,json=onlySource,proto3" json:"only_source,omitempty"` // the sender knows no other source
-	Urgent        bool                   `protobuf:"varint,6,opt,name=urgent,proto3" json:"urgent,omitempty"`                           // a client is waiting for the piece, or the download is nearly complete
+	Urgent        bool                   `protobuf:"varint,6,opt,name=urgent,proto3" json:"urgent,omitempty"`                           // the request duplicates a late one, or the piece has no other source
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
