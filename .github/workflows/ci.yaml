@@ -35,7 +35,7 @@ jobs:
         with: {fetch-depth: 0, persist-credentials: false}
       - uses: actions/setup-go@v6
         id: go
-        with: {go-version: "1.26", check-latest: true, cache: false}
+        with: {go-version: "1.27", check-latest: true, cache: false}
       # setup-go uses one cache key for all jobs, so it would save only the files of the job that finishes first.
       - uses: actions/cache@v4
         with:
@@ -69,7 +69,7 @@ jobs:
       - uses: actions/checkout@v5
         with: {persist-credentials: false}
       - uses: actions/setup-go@v6
-        with: {go-version: "1.26", check-latest: true} # no other job uses setup-go's cache
+        with: {go-version: "1.27", check-latest: true} # no other job uses setup-go's cache
       - run: go run golang.org/x/vuln/cmd/govulncheck@v1.11.0 ./cmd/...
 
   # The runner group admits only the copy of this workflow on main. Do not add a condition here: the required check

@@ -34,7 +34,7 @@ jobs:
             exit 1
           fi
       - uses: actions/setup-go@v6
-        with: {go-version: "1.26", check-latest: true, cache: false}
+        with: {go-version: "1.27", check-latest: true, cache: false}
       - name: Check that the chart installs the image of this repository
         run: |
           image_repository=ghcr.io/${GITHUB_REPOSITORY,,} # image names must be lowercase
@@ -60,7 +60,7 @@ jobs:
       - uses: actions/checkout@v5
         with: {persist-credentials: false}
       - uses: actions/setup-go@v6
-        with: {go-version: "1.26", check-latest: true, cache: false}
+        with: {go-version: "1.27", check-latest: true, cache: false}
       - uses: sigstore/cosign-installer@v4.0.0
       - uses: azure/setup-helm@v4
       - uses: actions/download-artifact@v4

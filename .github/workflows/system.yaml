@@ -1,4 +1,4 @@
-# Runs the system tests on the project's self-hosted runner, because they need root on Debian 12, with Node.js and
+# Runs the system tests on the project's self-hosted runner, because they need root on Debian 12, with Node.js 26 and
 # micromamba. The runner group must admit only this file on main (see docs/releasing.md). A pull request can then call
 # this workflow, but cannot change the condition below.
 name: system
@@ -37,7 +37,7 @@ jobs:
       - uses: actions/checkout@v5
         with: {fetch-depth: 0, persist-credentials: false} # the upgrade test builds the previous release
       - uses: actions/setup-go@v6
-        with: {go-version: "1.26", check-latest: true, cache: false}
+        with: {go-version: "1.27", check-latest: true, cache: false}
       - if: github.event_name != 'schedule'
         run: .ci/run
       - if: github.event_name == 'schedule' || github.ref_type == 'tag' # it also checks the files of a release

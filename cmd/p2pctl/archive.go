@@ -60,7 +60,7 @@ func (a *app) export(ctx context.Context, q imageapi.Export, file string) (err e
 		return usageError("specify the archive with --file, or redirect stdout")
 	}
 
-	result := exportResult{backupResult: backupResult{Document: header, File: file}}
+	result := exportResult{Document: header, File: file}
 	write := func(w io.Writer) (err error) {
 		result.Exported, err = a.client.ExportImages(ctx, q, w)
 		return err

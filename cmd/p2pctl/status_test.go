@@ -11,7 +11,6 @@ import (
 	"time"
 
 	"github.com/pullonce/pullonce/internal/admin/adminapi"
-	"github.com/pullonce/pullonce/internal/farm/member"
 	"github.com/pullonce/pullonce/internal/imageapi"
 	"github.com/pullonce/pullonce/internal/pulls"
 )
@@ -57,7 +56,7 @@ func TestStatusTruncatesOutputForLargeFarm(t *testing.T) {
 	for i := range 1000 {
 		id := fmt.Sprintf("host-%03d", i)
 		s.Members = append(s.Members,
-			adminapi.MemberStatus{Member: member.Member{ID: id}, Node: &adminapi.NodeStatus{}})
+			adminapi.MemberStatus{ID: id, Node: &adminapi.NodeStatus{}})
 		if i >= 700 {
 			s.Warnings = append(s.Warnings,
 				adminapi.Warning{Kind: adminapi.WarnDisk, Member: id, Text: "full", Advice: "free it"})

@@ -45,7 +45,7 @@ func (r *Registry) Retag(ctx context.Context, image oci.Image, node string) erro
 		}
 
 		record := pushRecord{
-			Push: imageapi.Push{Digest: image.Digest, Time: time.Now().UTC(), Node: node, Retag: true},
+			Digest: image.Digest, Time: time.Now().UTC(), Node: node, Retag: true,
 			Tags: []string{image.Tag},
 		}
 		return append(actions, catalog.PutTag{Repository: path, Tag: image.Tag, Digest: image.Digest},

@@ -13,7 +13,7 @@ import (
 
 func TestScaleMeasuresEachScenario(t *testing.T) {
 	testsize.Heavy(t)
-	b := &bench{options: options{quick: true}, log: t.Output(), workDir: t.TempDir()}
+	b := &bench{quick: true, log: t.Output(), workDir: t.TempDir()}
 	r := &result{}
 	var cases []scale.Case
 	for _, b.name = range []string{scaleFigure, wavesFigure, powerFigure} {

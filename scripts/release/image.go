@@ -9,7 +9,6 @@ import (
 	"strings"
 
 	"github.com/opencontainers/go-digest"
-	"github.com/opencontainers/image-spec/specs-go"
 	v1 "github.com/opencontainers/image-spec/specs-go/v1"
 	"golang.org/x/crypto/x509roots/fallback/bundle"
 )
@@ -38,9 +37,9 @@ func blobPath(d v1.Descriptor) string { return "blobs/sha256/" + d.Digest.Encode
 
 func index(manifests ...v1.Descriptor) []byte {
 	return encode(v1.Index{
-		Versioned: specs.Versioned{SchemaVersion: 2},
-		MediaType: v1.MediaTypeImageIndex,
-		Manifests: manifests,
+		SchemaVersion: 2,
+		MediaType:     v1.MediaTypeImageIndex,
+		Manifests:     manifests,
 	})
 }
 
@@ -130,10 +129,10 @@ func (r *release) addImage(l *layout, platform v1.Platform, files []file) v1.Man
 	}
 
 	return v1.Manifest{
-		Versioned: specs.Versioned{SchemaVersion: 2},
-		MediaType: v1.MediaTypeImageManifest,
-		Config:    l.addBlob(v1.MediaTypeImageConfig, encode(config)),
-		Layers:    []v1.Descriptor{l.addBlob(v1.MediaTypeImageLayerGzip, compress(layer))},
+		SchemaVersion: 2,
+		MediaType:     v1.MediaTypeImageManifest,
+		Config:        l.addBlob(v1.MediaTypeImageConfig, encode(config)),
+		Layers:        []v1.Descriptor{l.addBlob(v1.MediaTypeImageLayerGzip, compress(layer))},
 	}
 }
 

@@ -2,7 +2,7 @@
 #
 # The test builds this file offline with the classic builder, from a stand-in for the Go image that has no shell and
 # only the modules of these programs. That rules out BuildKit's extensions and `go mod download`.
-ARG GO_IMAGE=golang:1.26
+ARG GO_IMAGE=golang:1.27
 
 FROM ${GO_IMAGE} AS build
 ARG GOPROXY

@@ -23,7 +23,7 @@ type entry struct {
 
 func newEntry(kind byte, name string, mode int64) entry {
 	return entry{
-		Header: tar.Header{Typeflag: kind, Name: name, Mode: mode, ModTime: time.Unix(1e9, 0), Format: tar.FormatPAX},
+		Typeflag: kind, Name: name, Mode: mode, ModTime: time.Unix(1e9, 0), Format: tar.FormatPAX,
 	}
 }
 

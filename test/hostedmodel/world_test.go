@@ -66,7 +66,7 @@ type world struct {
 
 func startWorld(t *testing.T, seed uint64) *world {
 	w := &world{
-		memory:  memory{removed: map[string]bool{}, deletedTags: map[string]bool{}, versions: map[string][]string{}},
+		removed: map[string]bool{}, deletedTags: map[string]bool{}, versions: map[string][]string{},
 		t:       t,
 		dir:     t.TempDir(),
 		seed:    seed,

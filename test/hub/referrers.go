@@ -6,7 +6,6 @@ import (
 	"sync"
 
 	"github.com/opencontainers/go-digest"
-	specs "github.com/opencontainers/image-spec/specs-go"
 	v1 "github.com/opencontainers/image-spec/specs-go/v1"
 )
 
@@ -21,9 +20,9 @@ func (s *referrers) serve(w http.ResponseWriter, r *http.Request, q request) {
 
 	artifactType := r.URL.Query().Get("artifactType")
 	index := v1.Index{
-		Versioned: specs.Versioned{SchemaVersion: 2},
-		MediaType: v1.MediaTypeImageIndex,
-		Manifests: []v1.Descriptor{},
+		SchemaVersion: 2,
+		MediaType:     v1.MediaTypeImageIndex,
+		Manifests:     []v1.Descriptor{},
 	}
 
 	s.mu.Lock()

@@ -17,7 +17,6 @@ import (
 	"time"
 
 	"github.com/opencontainers/go-digest"
-	specs "github.com/opencontainers/image-spec/specs-go"
 	v1 "github.com/opencontainers/image-spec/specs-go/v1"
 	"golang.org/x/sync/errgroup"
 )
@@ -188,11 +187,11 @@ func Assemble(dir string, spec Spec, layers []Blob) (*Image, error) {
 	config.MediaType = f.config
 
 	m := v1.Manifest{
-		Versioned:   specs.Versioned{SchemaVersion: 2},
-		MediaType:   f.manifest,
-		Config:      config.Descriptor,
-		Layers:      descriptors(layers),
-		Annotations: spec.Annotations,
+		SchemaVersion: 2,
+		MediaType:     f.manifest,
+		Config:        config.Descriptor,
+		Layers:        descriptors(layers),
+		Annotations:   spec.Annotations,
 	}
 	image, err := finish(f.manifest, m)
 	if err != nil {
@@ -216,7 +215,7 @@ func Index(children ...*Image) (*Image, error) {
 	if children[0].MediaType == DockerManifest {
 		mediaType = DockerManifestList
 	}
-	index := v1.Index{Versioned: specs.Versioned{SchemaVersion: 2}, MediaType: mediaType}
+	index := v1.Index{SchemaVersion: 2, MediaType: mediaType}
 	for _, child := range children {
 		index.Manifests = append(index.Manifests, child.Descriptor)
 	}
@@ -246,12 +245,12 @@ func Artifact(dir string, subject *Image, artifactType, mediaType string, data [
 
 	subjectDesc := v1.Descriptor{MediaType: subject.MediaType, Digest: subject.Digest, Size: subject.Size}
 	image, err := finish(v1.MediaTypeImageManifest, v1.Manifest{
-		Versioned:    specs.Versioned{SchemaVersion: 2},
-		MediaType:    v1.MediaTypeImageManifest,
-		ArtifactType: artifactType,
-		Config:       empty.Descriptor,
-		Layers:       []v1.Descriptor{blob.Descriptor},
-		Subject:      &subjectDesc,
+		SchemaVersion: 2,
+		MediaType:     v1.MediaTypeImageManifest,
+		ArtifactType:  artifactType,
+		Config:        empty.Descriptor,
+		Layers:        []v1.Descriptor{blob.Descriptor},
+		Subject:       &subjectDesc,
 	})
 	if err != nil {
 		return nil, err
@@ -299,8 +298,8 @@ func finish(mediaType string, manifest any) (*Image, error) {
 		return nil, fmt.Errorf("marshal manifest: %w", err)
 	}
 	return &Image{
-		Descriptor: v1.Descriptor{MediaType: mediaType, Digest: digest.FromBytes(raw), Size: int64(len(raw))},
-		Raw:        raw,
+		MediaType: mediaType, Digest: digest.FromBytes(raw), Size: int64(len(raw)),
+		Raw: raw,
 	}, nil
 }
 

@@ -21,7 +21,6 @@ import (
 	"github.com/klauspost/compress/gzip"
 	"github.com/klauspost/compress/zstd"
 	"github.com/opencontainers/go-digest"
-	v1 "github.com/opencontainers/image-spec/specs-go/v1"
 )
 
 // bufferSize is how many bytes are generated, hashed and written at a time. It is small enough to fit in the CPU cache.
@@ -68,7 +67,7 @@ func (s *sink) commit() (Blob, error) {
 	if err := os.Rename(s.file.Name(), path); err != nil {
 		return Blob{}, err
 	}
-	return Blob{Descriptor: v1.Descriptor{Digest: d, Size: s.size}, Path: path}, nil
+	return Blob{Digest: d, Size: s.size, Path: path}, nil
 }
 
 func (s *sink) abandon() {

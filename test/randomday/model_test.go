@@ -93,7 +93,7 @@ type world struct {
 
 func startWorld(t *testing.T, seed uint64) *world {
 	users := map[string]string{reader: "a-pass", stranger: "b-pass", testfarm.FarmUser: "f-pass"}
-	w := &world{t: t, seed: seed, conditions: conditions{hasUplink: true}}
+	w := &world{t: t, seed: seed, hasUplink: true}
 	w.Farm = testfarm.Start(t, testfarm.Options{
 		Servers: servers,
 		Agents:  modelHosts - servers,
@@ -119,12 +119,13 @@ func (w *world) configure(c *node.Config) {
 
 // addRepository adds an empty, public repository.
 func (w *world) addRepository(name string) *repository {
-	r := &repository{world: w, name: name, tokens: map[string][]string{}, model: model{
+	r := &repository{
+		world: w, name: name, tokens: map[string][]string{},
 		farm:       &w.conditions,
 		isShared:   strings.HasPrefix(name, sharedPrefix),
 		visibility: public,
 		lastSeen:   only(nil),
-	}}
+	}
 	w.repositories = append(w.repositories, r)
 	return r
 }

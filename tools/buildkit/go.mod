@@ -1,6 +1,6 @@
 module github.com/pullonce/pullonce/tools/buildkit
 
-go 1.26.8
+go 1.27.0
 
 tool (
 	github.com/moby/buildkit/cmd/buildctl

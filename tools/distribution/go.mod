@@ -1,6 +1,6 @@
 module github.com/pullonce/pullonce/tools/distribution
 
-go 1.26.8
+go 1.27.0
 
 require (
 	github.com/distribution/distribution/v3 v3.1.2

@@ -1,6 +1,6 @@
 module github.com/pullonce/pullonce/tools/gofumpt
 
-go 1.26.8
+go 1.27.0
 
 tool mvdan.cc/gofumpt
 

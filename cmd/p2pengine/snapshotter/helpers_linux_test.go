@@ -371,11 +371,11 @@ func file(name, data string) entry {
 }
 
 func directory(name string, mode int64) entry {
-	return entry{Header: tar.Header{Typeflag: tar.TypeDir, Name: name, Mode: mode}}
+	return entry{Typeflag: tar.TypeDir, Name: name, Mode: mode}
 }
 
 func link(kind byte, name, target string) entry {
-	return entry{Header: tar.Header{Typeflag: kind, Name: name, Linkname: target, Mode: 0o644}}
+	return entry{Typeflag: kind, Name: name, Linkname: target, Mode: 0o644}
 }
 
 func (e entry) withXattr(name, value string) entry {

@@ -82,7 +82,7 @@ func (h *Handler) importImages(w http.ResponseWriter, r *http.Request) error {
 	conn := http.NewResponseController(w)
 	_ = conn.EnableFullDuplex() // not supported by test recorders
 	result, err := h.node.ImportImages(r.Context(), options, r.Body)
-	response := &imageResponse{ImageResult: adminapi.ImageResult{Result: result}}
+	response := &imageResponse{Result: result}
 	h.audit(r, response, err)
 
 	w.Header().Set("Connection", "close")

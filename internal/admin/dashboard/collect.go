@@ -95,7 +95,7 @@ func (d *Dashboard) images(ctx context.Context, who viewer) (listView, time.Dura
 	case err != nil || who == operatorViewer:
 		return all, lifetime, err
 	case who == remoteViewer:
-		return listView{Listing: imageapi.Listing{Hidden: len(all.Images)}}, lifetime, nil
+		return listView{Hidden: len(all.Images)}, lifetime, nil
 	}
 
 	return d.public.get(current, func() (listView, time.Duration, error) {
@@ -129,7 +129,7 @@ func (d *Dashboard) onlyPublic(ctx context.Context, l imageapi.Listing) imageapi
 
 	// Copy only the allowed fields, because other fields could reveal a private image.
 	return imageapi.Listing{
-		Result:        imageapi.Result{Images: images, Pins: pins, Failed: l.Failed, Truncated: l.Truncated},
+		Images: images, Pins: pins, Failed: l.Failed, Truncated: l.Truncated,
 		Hidden:        len(l.Images) - len(images),
 		WithoutHosted: l.WithoutHosted,
 	}

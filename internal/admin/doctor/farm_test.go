@@ -6,7 +6,6 @@ import (
 
 	"github.com/pullonce/pullonce/internal/admin/adminapi"
 	"github.com/pullonce/pullonce/internal/admin/doctor"
-	"github.com/pullonce/pullonce/internal/farm/member"
 )
 
 // Each fault must affect only the related checks, and every reported problem must have a hint.
@@ -46,7 +45,7 @@ func TestDoctorReportsEachFaultWithHint(t *testing.T) {
 		n = adminapi.NodeStatus{ID: "a", Trust: adminapi.NodeTrust{Server: true}}
 		p = adminapi.Probes{
 			Members: []adminapi.MemberProbe{
-				{Member: member.Member{ID: "b", Egress: true}, ReachesBack: true, UDP: true},
+				{ID: "b", Egress: true, ReachesBack: true, UDP: true},
 			},
 			Upstreams: map[string]string{"docker.io": ""},
 		}
@@ -113,9 +112,9 @@ func TestDoctorWarnsIfDiskIsTooFullForPushes(t *testing.T) {
 
 func TestDoctorNamesHostsToRemove(t *testing.T) {
 	gone := func(id, name string) adminapi.MemberProbe {
-		return adminapi.MemberProbe{Member: member.Member{ID: id, Name: name}, Error: "refused"}
+		return adminapi.MemberProbe{ID: id, Name: name, Error: "refused"}
 	}
-	running := adminapi.MemberProbe{Member: member.Member{ID: "id-1", Name: "web-1"}}
+	running := adminapi.MemberProbe{ID: "id-1", Name: "web-1"}
 
 	for want, members := range map[string][]adminapi.MemberProbe{
 		"p2pctl node rm web-2 on a server":                       {running, gone("id-2", "web-2")},

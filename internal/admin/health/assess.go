@@ -237,7 +237,7 @@ func OwnWarnings(n adminapi.NodeStatus) []adminapi.Warning {
 	s := assessment{FarmStatus: &adminapi.FarmStatus{
 		CollectedAt: time.Now(),
 		Self:        n.ID,
-		Members:     []adminapi.MemberStatus{{Member: member.Member{ID: n.ID}, Node: &n}},
+		Members:     []adminapi.MemberStatus{{ID: n.ID, Node: &n}},
 	}}
 	s.assess()
 	return s.Warnings

@@ -32,8 +32,10 @@ func assess(members ...testMember) *adminapi.FarmStatus {
 		m.node.State = string(m.state)
 		m.node.Ring.Hash = cmp.Or(m.node.Ring.Hash, "00000000000000aa")
 
-		status := adminapi.MemberStatus{Member: member.Member{ID: m.id, State: m.state}, Answered: true, Node: &m.node}
-		status.Name = m.name
+		status := adminapi.MemberStatus{
+			ID: m.id, State: m.state, Answered: true, Node: &m.node,
+			Name: m.name,
+		}
 		if m.err != nil {
 			status.Answered = false
 			status.Node = nil
@@ -121,7 +123,7 @@ func assessMembers(missing adminapi.MissingHosts, members ...adminapi.MemberStat
 
 func TestAssessFarmNotesDifferentReleases(t *testing.T) {
 	with := func(id, version string, state member.State) adminapi.MemberStatus {
-		return adminapi.MemberStatus{Member: member.Member{ID: id, Server: true, Version: version, State: state}}
+		return adminapi.MemberStatus{ID: id, Server: true, Version: version, State: state}
 	}
 	churn := adminapi.MissingHosts{ChurnExpected: true}
 
@@ -147,7 +149,7 @@ func TestAssessFarmNotesDifferentReleases(t *testing.T) {
 	}
 
 	// The notice is expected during each upgrade, so it must not displace other information.
-	gone := adminapi.MemberStatus{Member: member.Member{ID: "c", State: member.Gone}}
+	gone := adminapi.MemberStatus{ID: "c", State: member.Gone}
 	s = assessMembers(churn, with("a", "v1.1.0", member.Active), with("b", "v1.0.0", member.Active), gone)
 	if !strings.Contains(s.Summary, "all agents are gone") {
 		t.Errorf("summary = %q; want it to report that the agents are gone", s.Summary)
@@ -162,9 +164,9 @@ func TestAssessFarmNotesDifferentReleases(t *testing.T) {
 func TestAssessFarmNotesThatAllAgentsAreGone(t *testing.T) {
 	first := time.Now().Add(-time.Hour)
 	last := first.Add(time.Minute)
-	server := adminapi.MemberStatus{Member: member.Member{ID: "a", Server: true, State: member.Active}}
+	server := adminapi.MemberStatus{ID: "a", Server: true, State: member.Active}
 	agent := func(id string, state member.State, goneSince time.Time) adminapi.MemberStatus {
-		return adminapi.MemberStatus{Member: member.Member{ID: id, State: state, GoneSince: goneSince}}
+		return adminapi.MemberStatus{ID: id, State: state, GoneSince: goneSince}
 	}
 	churn := adminapi.MissingHosts{ChurnExpected: true}
 

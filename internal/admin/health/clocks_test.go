@@ -6,7 +6,6 @@ import (
 	"time"
 
 	"github.com/pullonce/pullonce/internal/admin/adminapi"
-	"github.com/pullonce/pullonce/internal/farm/member"
 )
 
 func TestCheckClocksIdentifiesSkewedMember(t *testing.T) {
@@ -27,8 +26,8 @@ func TestCheckClocksIdentifiesSkewedMember(t *testing.T) {
 			for i, offset := range tc.offsets {
 				id := string(rune('a' + i))
 				s.Members = append(s.Members, adminapi.MemberStatus{
-					Member: member.Member{ID: id},
-					Node:   &adminapi.NodeStatus{ID: id, ClockOffset: offset.Seconds()},
+					ID:   id,
+					Node: &adminapi.NodeStatus{ID: id, ClockOffset: offset.Seconds()},
 				})
 			}
 

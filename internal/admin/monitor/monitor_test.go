@@ -12,7 +12,6 @@ import (
 
 	"github.com/pullonce/pullonce/internal/admin/adminapi"
 	"github.com/pullonce/pullonce/internal/admin/monitor"
-	"github.com/pullonce/pullonce/internal/farm/member"
 )
 
 func newMonitor(file string, s *adminapi.NodeStatus) *monitor.Monitor {
@@ -87,7 +86,7 @@ func TestBandwidthSavingsExcludeOnlyRevokedMembers(t *testing.T) {
 	m := newMonitor(filepath.Join(t.TempDir(), "f"), &adminapi.NodeStatus{})
 	report := func(id string, served int64) adminapi.MemberStatus {
 		savings := adminapi.Savings{Total: adminapi.Traffic{ServedBytes: served}}
-		return adminapi.MemberStatus{Member: member.Member{ID: id}, Node: &adminapi.NodeStatus{Savings: savings}}
+		return adminapi.MemberStatus{ID: id, Node: &adminapi.NodeStatus{Savings: savings}}
 	}
 
 	got := m.FarmSavings(&adminapi.FarmStatus{

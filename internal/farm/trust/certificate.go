@@ -101,7 +101,7 @@ func verifyNode(ca *x509.Certificate, chain []*x509.Certificate) (principal, err
 	if len(roles) != 1 || id != leaf.Subject.CommonName { // e.g. a CA or registry certificate
 		return principal{}, handshake.Reject(handshake.BadCertificate, errors.New("peer has no node certificate"))
 	}
-	return principal{Peer: peerid.Peer{ID: id, Server: roles[0] == roleServer}, token: leaf.Subject.SerialNumber}, nil
+	return principal{ID: id, Server: roles[0] == roleServer, token: leaf.Subject.SerialNumber}, nil
 }
 
 // An issuer is the farm's CA, with its private key. Every server has one.

@@ -17,7 +17,6 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/pullonce/pullonce/internal/farm/member"
-	"github.com/pullonce/pullonce/internal/farm/peerid"
 	"github.com/pullonce/pullonce/internal/support/chans"
 	"github.com/pullonce/pullonce/internal/support/sleep"
 	trustpb "github.com/pullonce/pullonce/proto/trust"
@@ -89,7 +88,7 @@ func (t *Trust) Revoked() (nodes, tokens []string) {
 // Blocks reports whether gossip must ignore m because it is revoked. An attacker can evade this check by gossiping a
 // false role or token, but is still rejected at the peer port, which verifies certificates.
 func (t *Trust) Blocks(m member.Member) bool {
-	return t.revocations.excludes(principal{Peer: peerid.Peer{ID: m.ID, Server: m.Server}, token: m.Token})
+	return t.revocations.excludes(principal{ID: m.ID, Server: m.Server, token: m.Token})
 }
 
 // RevocationsHash identifies the set of revocations. Nodes announce it in gossip.

@@ -415,7 +415,7 @@ func BenchmarkPlan(b *testing.B) {
 
 	var servers []*server
 	for i := range 3 {
-		servers = append(servers, &server{Member: member.Member{ID: fmt.Sprint(i)}, isSelf: i == 0, inventory: all})
+		servers = append(servers, &server{ID: fmt.Sprint(i), isSelf: i == 0, inventory: all})
 	}
 
 	for b.Loop() {

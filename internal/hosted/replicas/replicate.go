@@ -9,7 +9,6 @@ import (
 	"sync"
 	"time"
 
-	"github.com/pullonce/pullonce/internal/farm/member"
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
@@ -44,7 +43,7 @@ func (r *Replicator) Replicate(ctx context.Context, d oci.Digest, upload string)
 	if !slices.ContainsFunc(servers, func(s *server) bool { return s.isSelf }) {
 		// This server is still joining, so its server list may be out of date. Require MinCopies replicas even if the
 		// list is shorter than that.
-		servers = append(servers, &server{Member: member.Member{ID: r.cfg.Node}, isSelf: true})
+		servers = append(servers, &server{ID: r.cfg.Node, isSelf: true})
 		required = r.cfg.MinCopies
 	}
 

@@ -214,7 +214,7 @@ func TestStoreRejectsCorruptReplica(t *testing.T) {
 func TestPlacementBalancesServersAndZones(t *testing.T) {
 	var servers []*server
 	for i, zone := range []string{"a", "a", "b", "b", "c", "c"} {
-		servers = append(servers, &server{Member: member.Member{ID: fmt.Sprint("s", i), Zone: zone}})
+		servers = append(servers, &server{ID: fmt.Sprint("s", i), Zone: zone})
 	}
 
 	load := make(map[string]int)

@@ -13,7 +13,7 @@ import (
 // anonymousToken returns the Authorization header of a client that has requested a token without credentials.
 func (m mirrorFarm) anonymousToken() string {
 	m.T.Helper()
-	p := pullState{engine: engine{client: m.Client(m.Outside)}, repo: testfarm.SecretRepo}
+	p := pullState{client: m.Client(m.Outside), repo: testfarm.SecretRepo}
 	token, err := p.token(m.T.Context(), `Bearer realm="`+m.Hub.TokenURL()+`"`)
 	testfarm.NoError(m.T, err)
 	return token

@@ -75,7 +75,7 @@ func (d quotaDeployment) run(
 	var pulls errgroup.Group
 	for _, n := range f.Nodes {
 		client := &pullState{
-			engine: engine{isPodman: d.isPodman, client: n.Client()},
+			isPodman: d.isPodman, client: n.Client(),
 			repo:   testfarm.AppRepo,
 			hosts:  []string{source(n)},
 			tokens: map[string]string{},
