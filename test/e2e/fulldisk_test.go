@@ -23,7 +23,8 @@ import (
 // On a nearly full disk, a small push succeeds immediately after an oversized push, and a minute after a cancelled one.
 func TestFailedDockerPushFreesDisk(t *testing.T) {
 	systemtest.OnlyLong(t, "internal/hosted/farmtest covers failed uploads")
-	t.Parallel()
+	// This test does not run in parallel, because Docker compresses the large layer again for each of five attempts.
+	// On a machine that is saturated by other tests, each attempt takes minutes.
 	w := newWorldWithTimeout(t, 10*time.Minute, "dockerd", "docker")
 	hosts := w.hosts(t, "h", 1)
 	disk := filepath.Join(hosts[0].Dir(), "p2pd")
