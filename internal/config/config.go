@@ -53,7 +53,8 @@ type settings struct {
 // defaults returns the default settings, which include no upstreams.
 func defaults() *settings {
 	s := &settings{
-		Node: node.Default(""), Log: Log{Level: slog.LevelInfo, Format: "auto"},
+		Node:             node.Default(""),
+		Log:              Log{Level: slog.LevelInfo, Format: "auto"},
 		cacheMax:         diskShare{percent: 20},
 		cacheFloor:       diskShare{bytes: 2 << 30},
 		cacheFree:        diskShare{percent: 20},

@@ -73,8 +73,11 @@ func pushedDigests(v catalog.View) map[oci.Digest]bool {
 // on the leader; see catalog.Observer.
 func (r *Registry) RecordPush(ctx context.Context, put catalog.PutManifest, index uint64, node, user string) {
 	p := pushRecord{
-		Digest: put.Descriptor.Digest, Time: time.Now().UTC(), User: user, Node: node,
-		Tags: put.Tags,
+		Digest: put.Descriptor.Digest,
+		Time:   time.Now().UTC(),
+		User:   user,
+		Node:   node,
+		Tags:   put.Tags,
 	}
 	if _, err := r.apply(ctx, p.store(put.Repository, index)); err != nil {
 		r.log.Warn("cannot record a push in the history", slog.String("repository", put.Repository),

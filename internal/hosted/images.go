@@ -45,8 +45,11 @@ func (r *Registry) Retag(ctx context.Context, image oci.Image, node string) erro
 		}
 
 		record := pushRecord{
-			Digest: image.Digest, Time: time.Now().UTC(), Node: node, Retag: true,
-			Tags: []string{image.Tag},
+			Digest: image.Digest,
+			Time:   time.Now().UTC(),
+			Node:   node,
+			Retag:  true,
+			Tags:   []string{image.Tag},
 		}
 		return append(actions, catalog.PutTag{Repository: path, Tag: image.Tag, Digest: image.Digest},
 			record.store(path, v.Index()+1)), nil

@@ -66,14 +66,16 @@ type world struct {
 
 func startWorld(t *testing.T, seed uint64) *world {
 	w := &world{
-		removed: map[string]bool{}, deletedTags: map[string]bool{}, versions: map[string][]string{},
-		t:       t,
-		dir:     t.TempDir(),
-		seed:    seed,
-		images:  map[string]*images.Image{},
-		names:   map[string]string{},
-		tags:    map[string]bool{},
-		running: map[string]bool{},
+		removed:     map[string]bool{},
+		deletedTags: map[string]bool{},
+		versions:    map[string][]string{},
+		t:           t,
+		dir:         t.TempDir(),
+		seed:        seed,
+		images:      map[string]*images.Image{},
+		names:       map[string]string{},
+		tags:        map[string]bool{},
+		running:     map[string]bool{},
 	}
 	w.startFarm()
 	return w

@@ -298,8 +298,10 @@ func finish(mediaType string, manifest any) (*Image, error) {
 		return nil, fmt.Errorf("marshal manifest: %w", err)
 	}
 	return &Image{
-		MediaType: mediaType, Digest: digest.FromBytes(raw), Size: int64(len(raw)),
-		Raw: raw,
+		MediaType: mediaType,
+		Digest:    digest.FromBytes(raw),
+		Size:      int64(len(raw)),
+		Raw:       raw,
 	}, nil
 }
 

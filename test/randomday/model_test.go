@@ -120,7 +120,9 @@ func (w *world) configure(c *node.Config) {
 // addRepository adds an empty, public repository.
 func (w *world) addRepository(name string) *repository {
 	r := &repository{
-		world: w, name: name, tokens: map[string][]string{},
+		world:      w,
+		name:       name,
+		tokens:     map[string][]string{},
 		farm:       &w.conditions,
 		isShared:   strings.HasPrefix(name, sharedPrefix),
 		visibility: public,

@@ -320,8 +320,9 @@ func TestCatalogStatusAdvice(t *testing.T) {
 	} {
 		f := newCatalogFarm()
 		f.status = adminapi.CatalogStatus{
-			State: row.state, Problem: row.problem,
-			Voters: row.voters,
+			State:   row.state,
+			Problem: row.problem,
+			Voters:  row.voters,
 		}
 
 		s, err := socketClient(t, f).CatalogStatus(t.Context(), time.Second)

@@ -129,7 +129,10 @@ func (d *Dashboard) onlyPublic(ctx context.Context, l imageapi.Listing) imageapi
 
 	// Copy only the allowed fields, because other fields could reveal a private image.
 	return imageapi.Listing{
-		Images: images, Pins: pins, Failed: l.Failed, Truncated: l.Truncated,
+		Images:        images,
+		Pins:          pins,
+		Failed:        l.Failed,
+		Truncated:     l.Truncated,
 		Hidden:        len(l.Images) - len(images),
 		WithoutHosted: l.WithoutHosted,
 	}

@@ -32,10 +32,7 @@ func assess(members ...testMember) *adminapi.FarmStatus {
 		m.node.State = string(m.state)
 		m.node.Ring.Hash = cmp.Or(m.node.Ring.Hash, "00000000000000aa")
 
-		status := adminapi.MemberStatus{
-			ID: m.id, State: m.state, Answered: true, Node: &m.node,
-			Name: m.name,
-		}
+		status := adminapi.MemberStatus{ID: m.id, Name: m.name, State: m.state, Answered: true, Node: &m.node}
 		if m.err != nil {
 			status.Answered = false
 			status.Node = nil

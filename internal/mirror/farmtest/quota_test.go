@@ -75,10 +75,11 @@ func (d quotaDeployment) run(
 	var pulls errgroup.Group
 	for _, n := range f.Nodes {
 		client := &pullState{
-			isPodman: d.isPodman, client: n.Client(),
-			repo:   testfarm.AppRepo,
-			hosts:  []string{source(n)},
-			tokens: map[string]string{},
+			isPodman: d.isPodman,
+			client:   n.Client(),
+			repo:     testfarm.AppRepo,
+			hosts:    []string{source(n)},
+			tokens:   map[string]string{},
 		}
 		pulls.Go(func() error { return d.pull(t.Context(), client, image) })
 		time.Sleep(d.interval)
