@@ -161,8 +161,8 @@ RACE_PATTERNS := ./transfer $(addprefix ./transfer/,exchange ingest search track
 	$(addprefix ./internal/,auth/... blobstore/... farm/gossip farm/peers farm/trust/... mirror upstream)
 # The farm tests are slow under the race detector, so make race leaves them to make race-all.
 RACE_PACKAGES = $(filter-out %/farmtest,$(shell $(GO) list $(RACE_PATTERNS)))
-# The race detector can crash when two timers in a synctest bubble fire concurrently, as seen with Go 1.26. -cpu 1
-# avoids this.
+# The race detector can crash when two timers in a synctest bubble fire concurrently. -cpu 1 avoids this.
+# The crash is known from Go 1.26, and later versions have not been checked.
 RACE_TEST = $(GO_TEST) -race -cpu 1 -timeout 30m
 
 .PHONY: race
