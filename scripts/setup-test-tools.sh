@@ -143,7 +143,7 @@ make_containerd() {
 make_docker_29() {
 	CGO_ENABLED=0 go build -C tools/dockerd -trimpath -buildvcs=false -o "$1/" \
 		-tags no_btrfs,exclude_graphdriver_btrfs,exclude_graphdriver_zfs,no_libnftables \
-		-ldflags '-s -w -X github.com/moby/moby/v2/dockerversion.Version=29.8.1' tool &&
+		-ldflags '-s -w -X github.com/moby/moby/v2/dockerversion.Version=29.9.1' tool &&
 		cp .cache/tools/containerd-2/* .cache/tools/docker-26/docker .cache/tools/docker-26/docker-proxy "$1"
 }
 
