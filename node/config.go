@@ -13,6 +13,8 @@ import (
 	"strings"
 	"time"
 
+	"golang.org/x/net/http/httpproxy"
+
 	"github.com/pullonce/pullonce/internal/admin/hosts"
 	"github.com/pullonce/pullonce/internal/blobstore"
 	"github.com/pullonce/pullonce/internal/catalog"
@@ -39,6 +41,9 @@ type Config struct {
 
 	// Network is used to open all of the node's sockets. Default: hostnet.OS.
 	Network hostnet.Network
+	// EnvironmentProxy holds the environment's proxy settings, for requests to the token service of hosted images.
+	// Default: none.
+	EnvironmentProxy httpproxy.Config
 
 	// Registry configures the server for container engines, and RegistryTLS configures its encryption.
 	Registry    registryapi.Config

@@ -167,6 +167,7 @@ func (n *Node) openRegistry(ctx context.Context) error {
 		n.cfg.Registry.BlobLocation = n.mirror.BlobLocation
 	}
 	n.cfg.Registry.Pulls = n.pulls
+	n.cfg.Registry.Tokens = tokenRelay{n}
 
 	handler, err := registryapi.New(n.cfg.Registry, n.mirror, n.log, n.metrics)
 	if err != nil {

@@ -54,6 +54,8 @@ type Config struct {
 	Hosting Hosting
 	// Grants authorizes pulls initiated by this node. It may be nil.
 	Grants Grants
+	// Tokens, if non-nil, relays containerd's requests to token services that it refuses to contact itself.
+	Tokens TokenRelay
 	// OnLocalCredentials, if non-nil, is called after a client on this host uses a credential or grant to read a
 	// manifest.
 	OnLocalCredentials func(oci.Repository, auth.Caller)

@@ -133,10 +133,17 @@ func (h *Handler) serve(w *response, r *http.Request) error {
 		return err
 	}
 
+	if strings.HasPrefix(r.URL.Path, tokenPath) {
+		return h.token(w, r)
+	}
+
 	if !pull && takesPushes {
 		q := wire.ParsePush(r.URL, h.namesFor(r))
 		w.kind = q.Kind
 		w.bytesCounter = h.metrics.bytesByKind[q.Kind]
+		if h.isHosted(q.Repo) {
+			h.offerTokenRelay(w, r, q.Repo)
+		}
 		return h.cfg.Hosting.Push(w, r, q)
 	}
 	if !pull {
@@ -160,6 +167,9 @@ func (h *Handler) serve(w *response, r *http.Request) error {
 	// Don't challenge clients that never send credentials. HEAD is an exception, because without a challenge Docker
 	// would report a misspelled image name as a 401 from this node.
 	w.noChallenge = h.withholdsCredentials(r, q) && r.Method != http.MethodHead
+	if h.isHosted(q.Repo) || h.sendsUpstreamCredentials(q) {
+		h.offerTokenRelay(w, r, q.Repo)
+	}
 
 	if isRelayed(r) && (!h.isHosted(q.Repo) || !q.IsPartOfPush(r.Method)) {
 		return wire.NewError(http.StatusForbidden, wire.CodeDenied,

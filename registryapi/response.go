@@ -23,6 +23,7 @@ type response struct {
 
 	anyChallenge   bool // send Basic as well as Bearer challenges
 	noChallenge    bool // suppress all challenges
+	tokenRealm     string // replaces the realm of a Bearer challenge; see TokenRelay
 	kind           wire.Kind
 	status         int // 0 until the header is written
 	firstByteAfter time.Duration
@@ -37,6 +38,9 @@ func (w *response) WriteHeader(status int) {
 	if w.status == 0 {
 		w.status = status
 		w.firstByteAfter = time.Since(w.start)
+	}
+	if status == http.StatusUnauthorized && w.tokenRealm != "" { // the challenge may come from another node
+		replaceRealm(w.Header(), w.tokenRealm)
 	}
 	if w.firstByteAfter > time.Second { // restart the write deadline if this node was slow to respond
 		_ = http.NewResponseController(w.ResponseWriter).SetWriteDeadline(time.Now().Add(w.clientTimeout))

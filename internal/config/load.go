@@ -84,6 +84,7 @@ func read(s Sources) *loader {
 		proxies:  environmentProxies(host),
 	}
 	l.settings.Node.Mirror.HostCAFile = host["SSL_CERT_FILE"]
+	l.settings.Node.EnvironmentProxy = l.proxies
 	l.keys = l.settings.keys()
 
 	environment := ownVariables(s.Environ)

@@ -269,26 +269,30 @@ func basicAuthorization(creds Credentials) string {
 // header is built from the configuration instead. Challenge returns "" if no challenge is known or the token service is
 // not trusted with credentials.
 func (c *Client) Challenge(path string) string {
+	switch ch := c.clientChallenge(path); ch.scheme {
+	case schemeBasic:
+		return "Basic realm=" + quoted(c.cfg.Name)
+	case schemeBearer:
+		return ch.header()
+	}
+	return ""
+}
+
+// clientChallenge returns the challenge that Challenge formats, or the zero challenge if there is none.
+func (c *Client) clientChallenge(path string) challenge {
 	ch := c.lastChallenge.get(path)
 	if c.cfg.AuthRealm != "" {
 		ch = challenge{scheme: schemeBearer, realm: c.cfg.AuthRealm, service: c.cfg.AuthService}
 	}
-
-	if ch.scheme == schemeBasic {
-		return "Basic realm=" + quoted(c.cfg.Name)
-	}
 	if ch.scheme != schemeBearer {
-		return ""
+		return ch
 	}
 
 	realm, err := c.tokenServiceURL(ch)
-	if err != nil {
-		return ""
-	}
-	if c.cfg.AuthRealm == "" && !c.maySendCredentialsTo(realm) {
-		return ""
+	if err != nil || (c.cfg.AuthRealm == "" && !c.maySendCredentialsTo(realm)) {
+		return challenge{}
 	}
 
 	ch.scope = c.authorizer(path).scopeFor(path)
-	return ch.header()
+	return ch
 }

@@ -6,3 +6,6 @@ import "strings"
 func IsContainerdDocker(userAgent string) bool {
 	return strings.HasPrefix(userAgent, "docker/") && strings.Contains(userAgent, "containerd-client/")
 }
+
+// IsContainerd reports whether a User-Agent header identifies containerd or one of its own clients, such as ctr.
+func IsContainerd(userAgent string) bool { return strings.HasPrefix(userAgent, "containerd/") }

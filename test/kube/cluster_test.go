@@ -98,6 +98,7 @@ type cluster struct {
 	api     *http.Client
 	nodes   map[string]*node
 
+	names      sync.Map // addresses of the registries other than Docker Hub, by host name
 	withoutDNS sync.Map // set of node addresses whose queries the cluster DNS server drops
 }
 

@@ -33,10 +33,13 @@ func (c *cluster) resolveService(ctx context.Context, client netip.Addr, name st
 	return addresses, true
 }
 
-// resolveHub emulates the nodes' DNS server. It resolves only Docker Hub host names.
+// resolveHub emulates the nodes' DNS server. It resolves only the host names of the mock registries.
 func (c *cluster) resolveHub(_ context.Context, _ netip.Addr, name string) ([]netip.Addr, bool) {
 	if address, ok := netfarm.DockerHub().At(c.hubHost)[name]; ok {
 		return []netip.Addr{address}, true
+	}
+	if address, ok := c.names.Load(name); ok {
+		return []netip.Addr{address.(netip.Addr)}, true
 	}
 	return nil, true
 }

@@ -65,7 +65,7 @@ func (h *Host) startCRI(
 func (c *Containerd) HostsDir() string { return filepath.Join(c.host.dir, "ctd", "hosts-cri") }
 
 // PullByCRI pulls an image through the CRI API, as the kubelet does, and returns the image ID. If creds is the zero
-// value, the pull is anonymous.
+// value, the pull is anonymous. A password without a user is an identity token.
 func (c *Containerd) PullByCRI(ctx context.Context, creds Credentials, image string) (string, error) {
 	return PullByCRI(ctx, c.address, creds, image)
 }
@@ -73,8 +73,11 @@ func (c *Containerd) PullByCRI(ctx context.Context, creds Credentials, image str
 // PullByCRI is like Containerd.PullByCRI but uses the engine at the given unix socket.
 func PullByCRI(ctx context.Context, socket string, creds Credentials, image string) (id string, err error) {
 	request := &cri.PullImageRequest{Image: &cri.ImageSpec{Image: image}}
-	if creds != (Credentials{}) {
+	switch {
+	case creds.User != "":
 		request.Auth = &cri.AuthConfig{Username: creds.User, Password: creds.Password}
+	case creds.Password != "":
+		request.Auth = &cri.AuthConfig{IdentityToken: creds.Password}
 	}
 
 	err = withCRI(socket, func(client criClient) error {

@@ -47,6 +47,15 @@ func (p *Policy) Login(ctx context.Context, c auth.Caller) error {
 	return p.unauthorized(c, g, "", 0)
 }
 
+// TokenService returns the URL and service name of the farm's external token service. They are empty if it has none.
+func (p *Policy) TokenService(ctx context.Context) (realm, service string, err error) {
+	g, err := p.grantOf(ctx, auth.Caller{}, 0)
+	if err != nil {
+		return "", "", err
+	}
+	return g.Realm, g.Service, nil
+}
+
 // Allow returns nil if the caller may perform the requested action on the hosted repository. The result does not depend
 // on whether the repository exists.
 //
