@@ -269,7 +269,7 @@ func (e *Engine) startDocker(ctx context.Context) error {
 	config := map[string]any{
 		"registry-mirrors": []string{"http://127.0.0.1:5000"},
 		"containerd":       e.Containerd.address,
-		"features":         map[string]bool{"containerd-snapshotter": true},
+		"features":         map[string]bool{"containerd-snapshotter": true, "lazy-pull": e.spec.P2pengine != ""},
 		"storage-driver":   "overlayfs",
 		"cgroup-parent":    e.host.Cgroup(),
 	}

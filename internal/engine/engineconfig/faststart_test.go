@@ -114,11 +114,13 @@ func TestFastStartSetupAndUndo(t *testing.T) {
 	for _, c := range []struct{ engine, file, before, after string }{
 		{
 			"docker", dockerFile, "{}",
-			"{\n  \"features\": {\"containerd-snapshotter\":true},\n  \"storage-driver\": \"pullonce\"\n}",
+			"{\n  \"features\": {\"containerd-snapshotter\":true,\"lazy-pull\":true},\n" +
+				"  \"storage-driver\": \"pullonce\"\n}",
 		},
 		{
 			"docker", dockerFile, `{"features": {"cdi":true}, "z": 1e3, "storage-driver": "zfs"}`,
-			`{"features": {"cdi":true,"containerd-snapshotter":true}, "z": 1e3, "storage-driver": "pullonce"}`,
+			`{"features": {"cdi":true,"containerd-snapshotter":true,"lazy-pull":true}, ` +
+				`"z": 1e3, "storage-driver": "pullonce"}`,
 		},
 		{"docker", configFile, "disabled_plugins = ['cri']\n", "disabled_plugins = ['cri']\n" + proxyPlugin},
 		{"containerd", configFile, v2, v2After + criPlugin},

@@ -14,11 +14,14 @@ import (
 )
 
 const (
-	imageStoreFeature = "containerd-snapshotter"
-	runcType          = "io.containerd.runc.v2"
-	annotationsKey    = "disable_snapshot_annotations"
-	snapshotterKey    = "snapshotter"
+	runcType       = "io.containerd.runc.v2"
+	annotationsKey = "disable_snapshot_annotations"
+	snapshotterKey = "snapshotter"
 )
+
+// fastStartFeatures are the features in daemon.json that fast start needs. Without lazy-pull, Docker 29.9 and later
+// download every compressed layer before a pull finishes. Older versions ignore that feature.
+var fastStartFeatures = []string{"containerd-snapshotter", "lazy-pull"}
 
 // dockerStorage is the part of daemon.json that selects the image store.
 type dockerStorage struct {
@@ -39,14 +42,27 @@ func withStorageDriver(text string) (string, error) {
 	}
 
 	text, err = withJSONValue(text, "storage-driver", Snapshotter)
-	if err != nil || config.Features[imageStoreFeature] {
-		return text, err
+	if err != nil {
+		return "", err
 	}
 
 	features := map[string]bool{}
 	maps.Copy(features, config.Features)
-	features[imageStoreFeature] = true
-	return withJSONValue(text, "features", features)
+	for _, name := range fastStartFeatures {
+		features[name] = true
+	}
+	return withFeatures(text, config.Features, features)
+}
+
+// withFeatures changes the features in daemon.json text, unless they already have the wanted values.
+func withFeatures(text string, current, wanted map[string]bool) (string, error) {
+	switch {
+	case maps.Equal(current, wanted):
+		return text, nil
+	case len(wanted) == 0:
+		return withoutJSONKey(text, "features")
+	}
+	return withJSONValue(text, "features", wanted)
 }
 
 // withoutStorageDriver reverts withStorageDriver. original is the content of daemon.json before setup. If the operator
@@ -66,20 +82,22 @@ func withoutStorageDriver(text, original string) (string, error) {
 	} else {
 		text, err = withJSONValue(text, "storage-driver", before.Driver)
 	}
-
-	wasOn, wasSet := before.Features[imageStoreFeature]
-	if err != nil || wasOn || !now.Features[imageStoreFeature] {
-		return text, err
+	if err != nil {
+		return "", err
 	}
 
-	now.Features[imageStoreFeature] = false
-	if !wasSet {
-		delete(now.Features, imageStoreFeature)
+	features := maps.Clone(now.Features)
+	for _, name := range fastStartFeatures {
+		if !features[name] {
+			continue // the operator has changed it
+		}
+		if wasOn, wasSet := before.Features[name]; wasSet {
+			features[name] = wasOn
+		} else {
+			delete(features, name)
+		}
 	}
-	if len(now.Features) == 0 {
-		return withoutJSONKey(text, "features")
-	}
-	return withJSONValue(text, "features", now.Features)
+	return withFeatures(text, now.Features, features)
 }
 
 // withProxyPlugin registers the snapshotter as a proxy plugin in a config.toml. It sets exports.root so that the

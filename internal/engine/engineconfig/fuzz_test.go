@@ -27,7 +27,7 @@ func unmanagedSettings(file, text string) (map[string]string, error) {
 	err := decode([]byte(text), &all)
 
 	managed := []string{
-		"registry-mirrors", "storage-driver", "containerd-snapshotter",
+		"registry-mirrors", "storage-driver", "containerd-snapshotter", "lazy-pull",
 		"config_path", "disable_snapshot_annotations", Snapshotter,
 	}
 	found := map[string]string{}
