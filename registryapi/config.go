@@ -54,6 +54,8 @@ type Config struct {
 	Hosting Hosting
 	// Grants authorizes pulls initiated by this node. It may be nil.
 	Grants Grants
+	// IsPinned, if non-nil, reports whether a tag is pinned. It must not block.
+	IsPinned func(tag oci.Image) bool
 	// Tokens, if non-nil, relays containerd's requests to token services that it refuses to contact itself.
 	Tokens TokenRelay
 	// OnLocalCredentials, if non-nil, is called after a client on this host uses a credential or grant to read a
@@ -70,6 +72,9 @@ type Config struct {
 	OnUnknownUpstream func(registry string)
 	// TLS, if non-nil, enables TLS. Loopback connections normally remain unencrypted (see Listener).
 	TLS *tls.Config
+	// LocalCertFile is the path of a PEM file with a certificate and its key. While the file exists, the unencrypted
+	// listeners also accept TLS over loopback, but only from clients that request one of the certificate's names.
+	LocalCertFile string
 }
 
 // Default returns a configuration with the standard timeouts and limits and Docker Hub as the only upstream. It has no

@@ -280,7 +280,8 @@ func (h *Handler) finish(w *response, r *http.Request) {
 	if h.log.Enabled(r.Context(), slog.LevelDebug) {
 		h.log.LogAttrs(r.Context(), slog.LevelDebug, "request served", slog.String("method", r.Method),
 			slog.String("path", r.URL.Path), slog.String("code", w.code()), slog.Int64("bytes", w.bytes),
-			slog.Duration("took", time.Since(w.start)), slog.String("client", r.RemoteAddr))
+			slog.Duration("took", time.Since(w.start)), slog.String("client", r.RemoteAddr),
+			slog.Bool("tls", usesTLS(r)))
 	}
 }
 

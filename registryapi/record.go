@@ -41,12 +41,21 @@ func (h *Handler) beginRecording(w *response, r *http.Request, q wire.Request) {
 		Head:   r.Method == http.MethodHead,
 		Start:  w.start,
 	}
+	w.pull.request.ForPin = h.isPullOfPin(r, w.pull.request)
 	w.pull.manifest = q.Kind == wire.KindManifest
 
 	if !w.pull.manifest {
 		w.pull.request.Name.Digest = q.Digest
 		w.pull.blobDone = h.cfg.Pulls.Blob(w.pull.request)
 	}
+}
+
+// isPullOfPin reports whether r comes from this host's container engine, and requests a pinned tag of an upstream.
+func (h *Handler) isPullOfPin(r *http.Request, q recorder.Request) bool {
+	if h.cfg.IsPinned == nil || q.Hosted || q.Name.Tag == "" {
+		return false
+	}
+	return auth.CallerOf(r.Context()).Local && wire.IsEngine(r.UserAgent()) && h.cfg.IsPinned(q.Name.ByTag())
 }
 
 // recordManifest reports the outcome of a manifest request to Config.Pulls, unless it has already been reported.

@@ -21,8 +21,8 @@ type response struct {
 
 	clientTimeout time.Duration
 
-	anyChallenge   bool // send Basic as well as Bearer challenges
-	noChallenge    bool // suppress all challenges
+	anyChallenge   bool   // send Basic as well as Bearer challenges
+	noChallenge    bool   // suppress all challenges
 	tokenRealm     string // replaces the realm of a Bearer challenge; see TokenRelay
 	kind           wire.Kind
 	status         int // 0 until the header is written

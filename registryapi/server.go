@@ -32,6 +32,7 @@ func NewServer(cfg Config, handler http.Handler, log *slog.Logger) *http.Server 
 		IdleTimeout:                  cfg.IdleTimeout,
 		MaxHeaderBytes:               cfg.MaxHeaderBytes,
 		ErrorLog:                     errorLog(log),
+		ConnContext:                  withConn,
 		ConnState:                    connlimit.ForHTTP(cfg.groupsOf),
 		DisableGeneralOptionsHandler: true,
 	}

@@ -15,7 +15,8 @@ import (
 )
 
 // Listener wraps l with TLS if cfg.TLS is set. Loopback listeners normally stay on plain HTTP, because container
-// engines expect it. They use TLS only if the server also listens on the same port at 0.0.0.0.
+// engines expect it. They use that TLS only if the server also listens on the same port at 0.0.0.0. Otherwise, they
+// accept TLS with cfg.LocalCertFile in addition to plain HTTP.
 //
 // HTTP/2 is not offered, because the server enforces its limits per connection and aborts failed responses by closing
 // the connection.
@@ -25,6 +26,9 @@ func Listener(cfg Config, l net.Listener) net.Listener {
 	_, port, _ := net.SplitHostPort(l.Addr().String())
 	isPlain := OnLoopback(l.Addr()) && !slices.Contains(cfg.Listen, "0.0.0.0:"+port)
 	if cfg.TLS == nil || isPlain {
+		if cfg.LocalCertFile != "" && mayBeLoopback(l.Addr()) {
+			return localTLSListener{l, cfg.LocalCertFile}
+		}
 		return l
 	}
 
@@ -38,6 +42,12 @@ func Listener(cfg Config, l net.Listener) net.Listener {
 func OnLoopback(address net.Addr) bool {
 	tcp, ok := address.(*net.TCPAddr)
 	return ok && tcp.IP.IsLoopback()
+}
+
+// mayBeLoopback reports whether a listener at address can receive connections over loopback.
+func mayBeLoopback(address net.Addr) bool {
+	tcp, ok := address.(*net.TCPAddr)
+	return ok && (tcp.IP.IsLoopback() || tcp.IP.IsUnspecified())
 }
 
 // checkInterval is the minimum interval between checks for changed certificate files.

@@ -81,7 +81,7 @@ func (h *Handler) offerTokenRelay(w *response, r *http.Request, repo oci.Reposit
 	}
 
 	scheme := "http"
-	if r.TLS != nil {
+	if usesTLS(r) {
 		scheme = "https"
 	}
 	w.tokenRealm = fmt.Sprintf("%s://%s%s%s", scheme, r.Host, tokenPath, repo)

@@ -71,6 +71,12 @@ func (p *Pins) Pinned(ctx context.Context, repo oci.Repository, tag string) (oci
 // KnownPins returns the pins in this node's copy of the plan, sorted by name.
 func (p *Pins) KnownPins() []imageapi.Pin { return p.follower.latest().plan.sortedPins() }
 
+// IsTagPinned reports whether this node's copy of the plan pins a tag. Unlike Pinned, it never waits.
+func (p *Pins) IsTagPinned(tag oci.Image) bool {
+	_, ok := p.follower.latest().plan.Pins[tag]
+	return ok
+}
+
 // LacksPins reports whether the farm has a plan but this node has never received one. The node cannot enforce pins
 // until it has a plan.
 func (p *Pins) LacksPins() bool { return p.follower.lacksPlan() && p.isPlanAnnounced() }

@@ -95,23 +95,28 @@ func (c Config) Hosts() []string {
 	return slices.Compact(hosts)
 }
 
-// NewCertificate returns a self-signed certificate for c.Hosts and the private key, both PEM-encoded. The certificate
-// is not a CA, so it cannot be used to impersonate other hosts. It never expires, because the proxy does not renew it.
+// NewCertificate returns the proxy's certificate for c.Hosts, and its private key.
 func (c Config) NewCertificate() (certificate, key []byte, err error) {
+	return NewCertificate("Pullonce registry proxy", c.Hosts())
+}
+
+// NewCertificate returns a self-signed certificate for hosts and the private key, both PEM-encoded. The certificate is
+// not a CA, so it cannot be used to impersonate other hosts. It never expires, because nothing renews it.
+func NewCertificate(subject string, hosts []string) (certificate, key []byte, err error) {
 	private, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	if err != nil {
 		return nil, nil, err
 	}
 
 	template := &x509.Certificate{
-		Subject:               pkix.Name{CommonName: "Pullonce registry proxy"},
+		Subject:               pkix.Name{CommonName: subject},
 		NotBefore:             time.Unix(0, 0),
 		NotAfter:              time.Date(9999, 12, 31, 23, 59, 59, 0, time.UTC), // no expiry (RFC 5280, 4.1.2.5)
 		KeyUsage:              x509.KeyUsageDigitalSignature,
 		ExtKeyUsage:           []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth},
 		BasicConstraintsValid: true,
 	}
-	for _, host := range c.Hosts() {
+	for _, host := range hosts {
 		if ip := net.ParseIP(host); ip != nil {
 			template.IPAddresses = append(template.IPAddresses, ip)
 		} else {

@@ -46,6 +46,7 @@ type Request struct {
 	Engine Engine
 	Name   oci.Image // includes the tag or digest from the URL
 	Hosted bool      // the repository has no upstream
+	ForPin bool      // this host's container engine requests a pinned tag of an upstream
 	Head   bool
 	Start  time.Time
 }
@@ -76,6 +77,7 @@ type Recorder struct {
 	heads       [32]Request // ring buffer of recent tag HEAD requests and their resolved digests
 	nextHead    int
 	lastRequest time.Time
+	challenges  map[oci.Image]challenge // unanswered challenges, by pinned tag
 }
 
 // New returns an empty Recorder. origin reports where the node fetched a blob from. The caller must call Close.
@@ -93,7 +95,7 @@ func New(origin func(oci.Digest) pulls.Origin, log *slog.Logger) *Recorder {
 		}
 	}
 
-	return &Recorder{Collector: ended, ended: ended, origin: origin, log: log}
+	return &Recorder{Collector: ended, ended: ended, origin: origin, log: log, challenges: map[oci.Image]challenge{}}
 }
 
 // Manifest records a request for a manifest. Call it before sending the response. A HEAD request normally does not
@@ -111,6 +113,7 @@ func (r *Recorder) addManifest(q Request, response Response) (dropped *record) {
 	defer r.mu.Unlock()
 
 	r.recordRequest(q)
+	r.recordChallenge(q, response)
 	if response.NeedsCredentials {
 		return r.addDenial(q, response)
 	}
