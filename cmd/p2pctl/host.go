@@ -33,8 +33,10 @@ func engineNames() (names []string) {
 const setupHelp = `p2pctl setup configures a container engine to use this host's node as its first mirror,
 preserves all other settings, and reloads the engine. It then tests each mirrored registry
 and reports which pulls use the farm. If a test pull does not reach the node, setup restores
-the original files. Run it as root. The command is safe to repeat; run it again after you
-add a registry certificate, change registry-mirrors, or upgrade Docker.
+the original files. It also tests the node's own addresses, such as localhost:5000, and
+fails if the engine cannot pull from them. Run it as root. The command is safe to repeat; run
+it again after you add a registry certificate, change registry-mirrors or
+insecure-registries, or upgrade Docker.
 
 --registry HOST first adds a registry to "upstreams" in p2pd.yaml and restarts p2pd. If the
 Docker proxy is enabled, setup updates it too. Without an engine, setup changes only the
@@ -235,6 +237,8 @@ type setupResult struct {
 	Effects []string `json:"effects,omitempty"`
 	// Registries describes how the engine now pulls from each mirrored registry.
 	Registries []engineconfig.Route `json:"registries,omitempty"`
+	// Addresses lists the node's own addresses from which a test pull has succeeded.
+	Addresses []string `json:"addresses,omitempty"`
 }
 
 type setupPlan struct {
@@ -255,6 +259,8 @@ type setupPlan struct {
 	// restarts is true if the plan restarts Docker or p2pd. If so, setup prints the plan's effects even if no files
 	// change.
 	restarts bool
+	// checkNames verifies the node's own addresses after apply. Its error does not undo the changes. It may be nil.
+	checkNames func(context.Context) ([]string, error)
 }
 
 // mirrorSetup returns a plan that configures the engine to use the node as its mirror. If undo is set, the plan removes
@@ -306,6 +312,7 @@ func (a *app) mirrorSetup(
 		return err
 	}
 	plan.routes = func() []engineconfig.Route { return routes }
+	plan.checkNames = func(ctx context.Context) ([]string, error) { return e.CheckOwnNames(ctx, m) }
 
 	return withManualReload(withRestart(plan, restart, yes), e), err
 }
@@ -470,6 +477,11 @@ func (a *app) applyPlan(ctx context.Context, name string, plan setupPlan) error 
 	}
 
 	result := plan.result(name)
+	if plan.checkNames != nil {
+		var err error
+		result.Addresses, err = plan.checkNames(ctx)
+		plan.failure = cmp.Or(plan.failure, err)
+	}
 	result.Changed = len(plan.changes) > 0
 	result.Registries = plan.allRoutes()
 

@@ -77,6 +77,7 @@ func (a *app) proxySetup(
 	plan.question = question(proxy)
 	plan.done = "docker now pulls through the proxy."
 	plan.routes = func() []engineconfig.Route { return routes }
+	plan.checkNames = func(ctx context.Context) ([]string, error) { return e.CheckOwnNames(ctx, m) }
 
 	plan.apply = func(ctx context.Context, _ []engineconfig.Change) error {
 		if err := e.ApplyProxy(ctx, m, proxy); err != nil {

@@ -87,7 +87,7 @@ var errFirstStart = errors.New("p2pd will not retry automatically: resolve the p
 const examples = `  p2pd --data-dir ./.p2pd
   p2pd --join 10.0.0.11:5946 --token-file /etc/p2pd/token
 
-  # Mirror a local registry as own.example, then pull images as 127.0.0.1:5000/own.example/team/app
+  # Mirror a local registry as own.example, then pull images as localhost:5000/own.example/team/app
   P2PD_UPSTREAMS_OWN_EXAMPLE_URL=http://127.0.0.1:5001 p2pd`
 
 func newCommand(stdout, stderr io.Writer) *cobra.Command {

@@ -43,7 +43,7 @@ func TestCIGuideExamplesWork(t *testing.T) {
 	c.page.Take("ufw allow")           // test/deb runs this example
 
 	c.run("p2pctl setup docker --containers --dry-run", `^\+registry.container_port`, `^\+.*"registry-mirrors"`)
-	c.run(c.page.Take("setup docker --containers"), "^3 files changed")
+	c.run(c.page.Take("setup docker --containers"), "^6 files changed")
 	c.pullInsideDocker()
 	mirrorConfig := c.page.Take("buildkitd.toml;")
 	volumes := c.configureRunner(mirrorConfig)

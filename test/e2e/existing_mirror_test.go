@@ -45,14 +45,14 @@ func TestSetupDoesNotBypassExistingMirror(t *testing.T) {
 	s.run("cmp original /etc/docker/daemon.json")
 
 	// If --mirror is given or Docker already uses the node, setup only warns about the existing mirror.
-	s.run("p2pctl setup docker --mirror 127.0.0.1:5000 --upstreams docker.io", keep, "^2 files changed")
+	s.run("p2pctl setup docker --mirror 127.0.0.1:5000 --upstreams docker.io", keep, "^5 files changed")
 	s.run("p2pctl setup docker", keep, "^0 files changed")
 	s.run(`p2pctl doctor --image "" || true`, "^‼ docker .*mirror.corp")
 
 	s.run("p2pctl setup docker --undo")
 	node.Kill()
 	w.nodes(t, hosts, "upstreams: {"+keep+"}")
-	s.run("p2pctl setup docker 2>warnings; test ! -s warnings; docker pull app:1", "^2 files changed")
+	s.run("p2pctl setup docker 2>warnings; test ! -s warnings; docker pull app:1", "^5 files changed")
 	s.awaitServed()
 }
 

@@ -35,6 +35,9 @@ func newShell(t *testing.T, w *world, h *netfarm.Host, engine string) *shell {
 	s.run("PATH=/usr/bin:/bin; mkdir -p bin " +
 		engine + "; for p in sh cat cp cmp chmod chown stat mkfifo; do ln -s $(command -v $p) bin; done")
 	s.binds = map[string]string{"/etc/" + engine: filepath.Join(h.Dir(), engine)}
+	if _, err := os.Stat("/etc/p2pd"); err == nil { // setup would replace the certificate of an installed node
+		s.binds["/etc/p2pd"] = t.TempDir()
+	}
 
 	// The timeout gives a busy node longer to report its status. It also limits the whole command, so it must exceed
 	// the --reload-timeout values that tests use.
@@ -143,7 +146,7 @@ func TestSetupConfiguresAndRestoresDocker(t *testing.T) {
 
 	s.run(docLines(t, "docker.md", "sudo (p2pctl setup docker$|docker pull alpine)"),
 		"^docker.io +only public images use the farm: .*--proxy$",
-		`^ghcr.io, quay.io and 10 more +all pulls bypass the farm: .*only for docker.io.*--proxy$`, "^2 files changed")
+		`^ghcr.io, quay.io and 10 more +all pulls bypass the farm: .*only for docker.io.*--proxy$`, "^5 files changed")
 	s.awaitServed()
 
 	s.run("p2pctl setup docker --reload false; stat -c '%a %u %g'"+file, "^0 files changed", "^640 12 34$")

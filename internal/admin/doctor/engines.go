@@ -76,6 +76,11 @@ func checkEngines(ctx context.Context, engines []engineconfig.Engine, node engin
 		if exposed, ok := errors.AsType[*engineconfig.ManualSetupError](e.CheckHubVerification(ctx, m)); ok {
 			results = append(results, Result{e.Name, Warning, exposed.Cause, exposed.Fix})
 		}
+		if outdated, ok := errors.AsType[*engineconfig.ManualSetupError](e.CheckDockerVerification(ctx, m)); ok {
+			results = append(results, Result{e.Name, Warning, outdated.Cause, outdated.Fix})
+		}
+		results = append(results, checkOwnNames(ctx, e, m)...)
+		results = append(results, checkVersion(ctx, e)...)
 
 		if e.Name == "docker" && engineconfig.UsesProxy() {
 			results = append(results, checkProxy(ctx, e, m))
@@ -289,5 +294,5 @@ func UnmirroredHint(engine string, m engineconfig.Mirror, registry string) strin
 }
 
 func pullAdvice(m engineconfig.Mirror, alias string) string {
-	return "to download from this registry through the farm, pull its images as " + m.Address + "/" + alias + "/IMAGE"
+	return "to download from this registry through the farm, pull its images as " + m.LocalAddress() + "/" + alias + "/IMAGE"
 }

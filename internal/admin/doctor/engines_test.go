@@ -42,7 +42,7 @@ func TestDoctorWarnsIfImagesUseRegistryAlias(t *testing.T) {
 			t.Errorf("checkRegistries(%s) returned no results; want a notice", coverage)
 		}
 		for _, got := range results {
-			if got.Level != Notice || !strings.Contains(got.Hint, "as 127.0.0.1:5000/own.example/") {
+			if got.Level != Notice || !strings.Contains(got.Hint, "as localhost:5000/own.example/") {
 				t.Errorf("checkRegistries(%s) includes %+v; want a notice with the image name to pull", coverage, got)
 			}
 		}

@@ -16,7 +16,7 @@ import (
 
 // CertificateProblem describes a certificate that was added, renamed or removed after its hosts.toml was written, and
 // how to correct it. It returns "" if there is none. It checks the files in Docker's and containerd's default
-// directories that list the node's port. host is the host's root directory.
+// directories that list the node's port or are guards. host is the host's root directory.
 func CertificateProblem(host fs.FS, port string) string {
 	check := certificateCheck{files: host, mountPath: "/", port: port, stat: fs.Stat}
 	return cmp.Or(
@@ -48,7 +48,8 @@ func (c certificateCheck) firstProblem(root, fix string) string {
 		raw, _ := fs.ReadFile(c.files, name)
 		var settings tlsSettings
 		err := toml.Unmarshal(raw, &settings)
-		if err != nil || !slices.ContainsFunc(slices.Collect(maps.Keys(settings.Host)), m.isInURL) {
+		listsNode := slices.ContainsFunc(slices.Collect(maps.Keys(settings.Host)), m.isInURL)
+		if err != nil || (!listsNode && !isGuard(string(raw))) {
 			continue
 		}
 

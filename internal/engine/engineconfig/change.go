@@ -71,6 +71,34 @@ func edit(path string, f func(text string) (string, error)) (Change, error) {
 	return Change{Path: path, Before: before, After: Content{text, true}}, inFile(path, err)
 }
 
+// A changeList collects the changes of several steps that may edit the same file. It has one change for each file,
+// which may leave the file as it is.
+type changeList []Change
+
+// add appends the changes. Each replaces any earlier change to the same file.
+func (l *changeList) add(changes ...Change) {
+	for _, c := range changes {
+		*l = append(slices.DeleteFunc(*l, func(old Change) bool { return old.Path == c.Path }), c)
+	}
+}
+
+// amend applies f to the content that a file will have after the changes in l. See Change.Root for root.
+func (l *changeList) amend(root, path string, f func(Content) (Content, error)) (err error) {
+	at := slices.IndexFunc(*l, func(c Change) bool { return c.Path == path })
+	if at < 0 {
+		before, err := read(path)
+		if err != nil {
+			return err
+		}
+		at = len(*l)
+		*l = append(*l, Change{Root: root, Path: path, Before: before, After: before})
+	}
+
+	c := &(*l)[at]
+	c.After, err = f(c.After)
+	return inFile(path, err)
+}
+
 // inFile prefixes err with path. It returns nil if err is nil.
 func inFile(path string, err error) error {
 	if err == nil {
@@ -135,7 +163,7 @@ func remove(dir, name string) error {
 		return err
 	}
 
-	if filepath.Base(name) == hostsFile {
+	if base := filepath.Base(name); base == hostsFile || base == trustedName {
 		// Remove the registry's directory if it is empty, because an empty directory prevents containerd from using the
 		// _default configuration.
 		_ = syscall.Rmdir(filepath.Join(dir, filepath.Dir(name)))
@@ -213,12 +241,15 @@ var headerKey = regexp.MustCompile(`(?i)\bheader["']?[ \t]*[\].=]`)
 
 // permissionsFor returns the options that set a file's mode. New files that contain undo records or HTTP headers get
 // mode 0600, because they may hold passwords. Existing files keep their mode, except that a generated hosts.toml with
-// headers copied from another file always gets 0600.
+// headers copied from another file always gets 0600. The node reads its certificate and key through its group.
 func permissionsFor(name, text string) []renameio.Option {
 	hasHeaders := headerKey.MatchString(text)
 	mode := fs.FileMode(0o644)
 	if name == recordFile || name == fastStartRecord || hasHeaders {
 		mode = 0o600
+	}
+	if name == nodeCertificateName {
+		mode = 0o640
 	}
 
 	options := []renameio.Option{renameio.WithStaticPermissions(mode)}

@@ -319,6 +319,7 @@ func inspectContainerd(ctx context.Context, e Engine, m Mirror) (prober, error) 
 	}
 
 	p.probe = e.probeCRI
+	p.ownNames = tree.hostedNames(m)
 	p.expect = func(registry string) Route { return tree.route(Route{Registry: registry, Coverage: ThroughFarm}, m) }
 	if path == "" {
 		p.advice = "; config_path is empty"

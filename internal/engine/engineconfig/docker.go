@@ -1,7 +1,6 @@
 package engineconfig
 
 import (
-	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
@@ -23,48 +22,6 @@ const (
 	proxyAdvice    = "to avoid this limitation, enable the experimental proxy with p2pctl setup docker --proxy"
 )
 
-// planDocker returns the changes that make m Docker's first mirror. For Docker Hub, it edits both daemon.json and
-// hosts.toml (see hubFile). For other upstreams, it edits hosts.toml files if dockerd supports them.
-func planDocker(ctx context.Context, e Engine, m Mirror) ([]Change, error) {
-	info, err := e.queryDocker(ctx, e)
-	if err != nil {
-		return nil, err
-	}
-
-	if info.isSnap() {
-		return nil, cmp.Or(info.checkSnap(m), info.checkHubVerification(ctx, e, m))
-	}
-	if err := info.checkMirrorFlag(e); err != nil {
-		return nil, err
-	}
-
-	c, err := edit(filepath.Join(e.Dir, daemonFile), func(text string) (string, error) {
-		mirrors, err := dockerMirrors(text)
-		hasPrevious := slices.ContainsFunc(mirrors, e.previousAddresses(m).isMirror)
-		if err != nil || (startsWith(mirrors, m) && !hasPrevious) {
-			return text, err
-		}
-		return withDockerMirrors(text, append([]string{m.url()}, e.otherMirrors(mirrors, m)...))
-	})
-	if err != nil {
-		return nil, err
-	}
-
-	tree := info.hostsWithHub(ctx, e, m)
-	registries := info.withHostsFile(e, m, m.all())
-	if m.skipsDockerHub {
-		files, err := tree.plan(e, m, registries)
-		return slices.DeleteFunc(files, func(c Change) bool { return c.Path == tree.path(oci.DockerHub) }), err
-	}
-
-	if info.needsHubFile(ctx, e, m) {
-		registries = append(registries, oci.DockerHub)
-		m.Upstreams = append(slices.Clone(m.Upstreams), oci.DockerHub) // fail if the file cannot be edited
-	}
-	files, err := tree.plan(e, m, registries)
-	return append(files, c), err // daemon.json comes last, because it is unsafe without hosts.toml
-}
-
 // previousAddresses returns a record of the addresses that the node had before m.Address.
 func (e Engine) previousAddresses(m Mirror) record {
 	r, _, _ := e.readRecord() // hostsTree.plan reports an invalid record
@@ -77,32 +34,6 @@ func (e Engine) otherMirrors(urls []string, m Mirror) []string {
 	return slices.DeleteFunc(slices.Clone(urls), func(url string) bool {
 		return m.hasURL(url) || previous.isMirror(url)
 	})
-}
-
-// undoDocker returns the changes that remove the node from daemon.json and from all hosts.toml files.
-func undoDocker(e Engine, r record) ([]Change, error) {
-	changes, err := r.undoDaemonFile(e.Dir)
-	if err != nil {
-		return nil, err
-	}
-
-	files, err := r.undoHosts(hostsTree{configPath: dockerHostsDir(e)}.files())
-	return append(changes, files...), err
-}
-
-// undoDaemonFile returns the change that removes the node from the daemon.json in dir, if that file lists the node.
-func (r record) undoDaemonFile(dir string) ([]Change, error) {
-	return r.removeMirrors(func(text string) (string, error) {
-		mirrors, err := dockerMirrors(text)
-		if err != nil || !slices.ContainsFunc(mirrors, r.isNode) {
-			return text, err
-		}
-
-		if others := slices.DeleteFunc(mirrors, r.isNode); len(others) > 0 {
-			return withDockerMirrors(text, others)
-		}
-		return withoutJSONKey(text, "registry-mirrors")
-	}, filepath.Join(dir, daemonFile))
 }
 
 // dockerListsNode reports whether dockerd is running with a mirror that setup has added.
@@ -136,7 +67,8 @@ func (i dockerInfo) withHostsFile(e Engine, m Mirror, upstreams []string) []stri
 // "" if there is none.
 func (i dockerInfo) noHostsFileReason(e Engine, m Mirror, registry string) string {
 	own, _ := read(i.hosts(e).path(registry))
-	hasDefault := exists(filepath.Join(dockerHostsDir(e), defaultDir, hostsFile))
+	defaultFile, _ := read(filepath.Join(dockerHostsDir(e), defaultDir, hostsFile))
+	hasDefault := defaultFile.Exists && !isGuard(defaultFile.Text)
 
 	switch {
 	case i.isSnap():
@@ -202,6 +134,8 @@ func inspectDocker(ctx context.Context, e Engine, m Mirror) (prober, error) {
 		p.probe = func(context.Context, Mirror, string) error { return nil }
 		return p, info.checkSnap(m)
 	}
+
+	p.ownNames = e.dockerOwnNames(info, m)
 	return p, nil
 }
 

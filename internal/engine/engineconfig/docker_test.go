@@ -88,10 +88,20 @@ const (
 )
 
 // fakeDockerQuery returns a queryDocker stub that reports the given version and image store, with the node as a mirror.
+// It reports the current insecure-registries in daemon.json.
 func fakeDockerQuery(version, store string) func(context.Context, Engine) (dockerInfo, error) {
 	info := dockerInfo{ServerVersion: version, DriverStatus: [][2]string{{"driver-type", store}}}
 	info.RegistryConfig.Mirrors = []string{mirror.url() + "/"}
-	return func(context.Context, Engine) (dockerInfo, error) { return info, nil }
+	return func(_ context.Context, e Engine) (dockerInfo, error) {
+		info := info
+		info.RegistryConfig.IndexConfigs = map[string]struct{ Secure bool }{}
+		file, _ := read(filepath.Join(e.Dir, daemonFile))
+		listed, _ := daemonInsecure(file.Text)
+		for _, registry := range listed {
+			info.RegistryConfig.IndexConfigs[registry] = struct{ Secure bool }{}
+		}
+		return info, nil
+	}
 }
 
 // Running setup again must update the hosts.toml files after Docker's version or image store changes. The cases run in

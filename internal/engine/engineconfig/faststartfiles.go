@@ -17,11 +17,13 @@ const (
 	runcType       = "io.containerd.runc.v2"
 	annotationsKey = "disable_snapshot_annotations"
 	snapshotterKey = "snapshotter"
+
+	lazyPullFeature = "lazy-pull"
 )
 
 // fastStartFeatures are the features in daemon.json that fast start needs. Without lazy-pull, Docker 29.9 and later
 // download every compressed layer before a pull finishes. Older versions ignore that feature.
-var fastStartFeatures = []string{"containerd-snapshotter", "lazy-pull"}
+var fastStartFeatures = []string{"containerd-snapshotter", lazyPullFeature}
 
 // dockerStorage is the part of daemon.json that selects the image store.
 type dockerStorage struct {

@@ -37,6 +37,9 @@ func unmanagedSettings(file, text string) (map[string]string, error) {
 			if value == nil || slices.ContainsFunc(managed, func(k string) bool { return strings.EqualFold(k, key) }) {
 				continue
 			}
+			if list, isList := value.([]any); isList && strings.EqualFold(key, insecureKey) {
+				value = slices.DeleteFunc(list, func(entry any) bool { return entry == mirror.grantAddress() })
+			}
 			if inner, isTable := value.(table); isTable {
 				walk(fmt.Sprintf("%s%q.", path, key), inner)
 			} else {

@@ -82,7 +82,9 @@ func (h hostsTree) plan(e Engine, m Mirror, registries []string) ([]Change, erro
 
 	obsolete := slices.DeleteFunc(h.files(), func(path string) bool {
 		_, wasChanged := r.Originals[path]
-		return !wasChanged || slices.ContainsFunc(registries, func(name string) bool { return h.path(name) == path })
+		isNodeDir := exists(filepath.Join(filepath.Dir(path), trustedName)) // setup has only added a certificate
+		return !wasChanged || isNodeDir ||
+			slices.ContainsFunc(registries, func(name string) bool { return h.path(name) == path })
 	})
 	changes, err := r.undoHosts(obsolete)
 	if err != nil {
@@ -149,9 +151,9 @@ func (h hostsTree) withNode(registry, text string, m Mirror) (string, error) {
 
 // withRegistryTLS copies the registry's TLS settings to the first host in a hosts.toml, which must be the node.
 //
-// When the node asks for credentials, containerd contacts the registry's token service with the TLS settings of the
-// node's entry. If that fails, it pulls from the registry instead. The settings also make containerd try HTTPS on the
-// node's port before it falls back to plain HTTP.
+// When the node asks for credentials and does not relay the token request, containerd contacts the registry's token
+// service with the TLS settings of the node's entry. If that fails, it pulls from the registry instead. The settings
+// also make containerd try HTTPS on the node's port before it falls back to plain HTTP.
 func withRegistryTLS(text, registry string) (_ string, err error) {
 	var all table
 	_, _ = toml.Decode(text, &all) // withHost has checked the syntax
@@ -223,13 +225,15 @@ func (h hostsTree) shadowedSettings(registry, current string, m Mirror) (string,
 }
 
 // certificateSettings returns hosts.toml settings that list the certificates in dir. They must be listed explicitly,
-// because engines stop discovering certificate files once a hosts.toml exists.
-func certificateSettings(dir string) string {
+// because engines stop discovering certificate files once a hosts.toml exists. In place of the node's certificate, it
+// lists the given paths, because that file may be about to change.
+func certificateSettings(dir string, nodeCertificate ...string) string {
 	var settings struct {
 		CA     []string   `toml:"ca,omitempty"`
 		Client [][]string `toml:"client,omitempty"`
 	}
 	settings.CA, _ = filepath.Glob(filepath.Join(dir, "*.crt"))
+	settings.CA = append(slices.DeleteFunc(settings.CA, isCertificateFile), nodeCertificate...)
 
 	certificates, _ := filepath.Glob(filepath.Join(dir, "*.cert"))
 	for _, certificate := range certificates {
@@ -363,11 +367,11 @@ func withoutHosts(text string, drop func(url string) bool) (string, error) {
 	return text, err
 }
 
-// hosts returns the host URLs in a hosts.toml, in the order that containerd tries them.
+// hosts returns the host URLs in a hosts.toml, in the order that containerd tries them. It omits guardHost.
 func hosts(text string) (urls []string, err error) {
 	meta, err := toml.Decode(text, new(map[string]any))
 	for _, key := range meta.Keys() {
-		if len(key) == 2 && key[0] == "host" {
+		if len(key) == 2 && key[0] == "host" && key[1] != guardHost {
 			urls = append(urls, key[1])
 		}
 	}

@@ -17,12 +17,9 @@ type insecureList []string
 // insecureRegistries returns the entries that the operator has configured. It reads both daemon.json, which dockerd may
 // not have loaded yet, and "docker info", which includes --insecure-registry flags.
 func (i dockerInfo) insecureRegistries(e Engine) (list insecureList) {
-	var config struct {
-		Insecure []string `json:"insecure-registries"`
-	}
 	file, _ := read(filepath.Join(e.Dir, daemonFile))
-	_ = decodeDaemonJSON(file.Text, &config) // planDocker reports invalid files
-	for _, entry := range config.Insecure {
+	listed, _ := daemonInsecure(file.Text) // planDocker reports invalid files
+	for _, entry := range listed {
 		list = append(list, strings.TrimPrefix(strings.TrimPrefix(entry, "http://"), "https://"))
 	}
 
@@ -32,12 +29,27 @@ func (i dockerInfo) insecureRegistries(e Engine) (list insecureList) {
 		}
 	}
 	for _, network := range i.RegistryConfig.InsecureRegistryCIDRs {
-		if !network.Addr().IsLoopback() { // dockerd always lists the loopback networks
-			list = append(list, network.String())
-		}
+		list = append(list, network.String())
 	}
 
-	return list
+	// Ignore the loopback networks, which are Docker's default. Since Docker 29.10, an operator who sets
+	// insecure-registries must list them to keep that default.
+	return slices.DeleteFunc(list, func(entry string) bool {
+		network, err := netip.ParsePrefix(entry)
+		return err == nil && network.Masked().Addr().IsLoopback()
+	})
+}
+
+// hasOperatorsInsecure reports whether insecure-registries has an entry other than the node's addresses. A loopback
+// network counts only in daemon.json, because "docker info" also lists Docker's default.
+func (i dockerInfo) hasOperatorsInsecure(e Engine, m Mirror) bool {
+	file, _ := read(filepath.Join(e.Dir, daemonFile))
+	listed, _ := daemonInsecure(file.Text) // planDocker reports invalid files
+	previous := e.previousAddresses(m)
+
+	return slices.ContainsFunc(append(listed, i.insecureRegistries(e)...), func(entry string) bool {
+		return !m.isInURL(entry) && !previous.isNode(entry)
+	})
 }
 
 func (l insecureList) networks() (networks []netip.Prefix) {

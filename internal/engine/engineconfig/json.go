@@ -71,10 +71,8 @@ func withJSONValue(text, key string, value any) (string, error) {
 		return "", err
 	}
 
-	for _, m := range slices.Backward(members) { // if a key is repeated, dockerd uses the last
-		if strings.EqualFold(m.key, key) {
-			return text[:m.value] + string(encoded) + text[m.end:], nil
-		}
+	if slices.ContainsFunc(members, func(m jsonMember) bool { return strings.EqualFold(m.key, key) }) {
+		return editJSONValue(text, key, func(string) string { return string(encoded) })
 	}
 
 	separator := ","
@@ -82,6 +80,17 @@ func withJSONValue(text, key string, value any) (string, error) {
 		separator = "\n"
 	}
 	return strings.Replace(text, "{", fmt.Sprintf("{\n  %q: %s%s", key, encoded, separator), 1), nil
+}
+
+// editJSONValue applies edit to the text of key's value in the JSON object in text, if the key exists.
+func editJSONValue(text, key string, edit func(value string) string) (string, error) {
+	members, err := jsonMembers(text)
+	for _, m := range slices.Backward(members) { // if a key is repeated, dockerd uses the last
+		if strings.EqualFold(m.key, key) {
+			return text[:m.value] + edit(text[m.value:m.end]) + text[m.end:], nil
+		}
+	}
+	return text, err
 }
 
 // withoutJSONKey removes key from the JSON object in text. It preserves the formatting of all other keys.

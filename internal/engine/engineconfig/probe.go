@@ -77,6 +77,8 @@ type prober struct {
 	settings func(registry string) registrySettings
 	// advice is appended to the route's reason if probe returns ErrInactive.
 	advice string
+	// ownNames lists the node's own addresses from which the engine must be able to pull.
+	ownNames []string
 }
 
 // Routes reports how the running engine pulls from each upstream of m. It makes concurrent test pulls from the
@@ -187,7 +189,7 @@ func (m Mirror) hasSeen(ctx context.Context, registry, path string) (bool, error
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
 
-	query := m.url() + "/" + path + "?ns=" + oci.CanonicalUpstream(registry)
+	query := m.url() + "/" + path + "?ns=" + m.upstreamAt(registry)
 	request, err := http.NewRequestWithContext(ctx, http.MethodGet, query, http.NoBody)
 	if err != nil {
 		return false, err

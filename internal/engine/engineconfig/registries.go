@@ -317,6 +317,10 @@ func inspectRegistries(ctx context.Context, e Engine, m Mirror) (prober, error) 
 		proxy = unitProxy(ctx, "crio.service")
 	}
 
+	if existing[m.hostedAddress()] != nil {
+		p.ownNames = e.resolvedLocally(m, m.hostedAddress())
+	}
+
 	p.settings = func(registry string) registrySettings {
 		caFile := func(host string) string { return findCA(host, filepath.Join(e.Dir, "certs.d"), dockerCertsDir) }
 		return registrySettings{proxy: proxy, mirrors: mirrorURLs(entryFor(existing, registry), m), caFile: caFile}

@@ -43,6 +43,8 @@ type Mirror struct {
 	ExplicitURL []string
 	// HostedPrefix is the registry name of the farm's own images, such as farm.internal, or "".
 	HostedPrefix string
+	// HasP2pengine indicates that p2pengine is running on the host.
+	HasP2pengine bool
 	// NotRunning indicates that the node has not started yet, so test pulls are not possible.
 	NotRunning bool
 	// NeedsPeers indicates that the node has no egress or has not joined the farm yet. It therefore depends on other
@@ -114,6 +116,10 @@ func (m Mirror) Validate() error {
 	if err != nil || !a.Addr().IsLoopback() || a.Addr().Zone() != "" {
 		return fmt.Errorf("the node reported an invalid registry address %q: "+
 			"expected a loopback address without an IPv6 zone", m.Address)
+	}
+
+	if m.HostedPrefix != "" && !upstreamPattern.MatchString(m.HostedPrefix) {
+		return fmt.Errorf("the node reported an invalid hosted prefix %q: expected a host name", m.HostedPrefix)
 	}
 
 	for _, name := range m.all() {
@@ -235,7 +241,10 @@ func (e Engine) Apply(ctx context.Context, m Mirror, changes []Change) (routes [
 		if m.NotRunning {
 			return e.Check(ctx, m)
 		}
-		if err := m.Verify(routes); err != nil || e.queryDocker == nil || m.skipsDockerHub {
+		if err := m.Verify(routes); err != nil || e.queryDocker == nil {
+			return err
+		}
+		if err := e.checkPlainAddresses(ctx, m); err != nil || m.skipsDockerHub {
 			return err
 		}
 		return e.Check(ctx, m) // test pulls can succeed through hosts.toml even if dockerd rejected daemon.json
@@ -313,10 +322,12 @@ func (e Engine) apply(
 	return fmt.Errorf("%w; the original files were restored", err)
 }
 
-// needReload reports whether any of the changes requires an engine reload. Changes to hosts.toml do not, because
-// containerd reads that file on every pull.
+// needReload reports whether any of the changes requires an engine reload. Changes to hosts.toml and to
+// certificates do not, because engines read these files on every pull.
 func needReload(changes []Change) bool {
-	return slices.ContainsFunc(changes, func(c Change) bool { return filepath.Base(c.Path) != hostsFile })
+	return slices.ContainsFunc(changes, func(c Change) bool {
+		return filepath.Base(c.Path) != hostsFile && !isCertificateFile(c.Path)
+	})
 }
 
 func (e Engine) reload(ctx context.Context) error {

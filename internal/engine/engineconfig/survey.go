@@ -37,6 +37,8 @@ type Survey struct {
 	ProxyProblem string
 	// OverrideProblem describes the operator's blocks and redirects that setup's drop-in overrides, or is "".
 	OverrideProblem string
+	// SetupProblem and SetupNotice explain why setup must run again, or are "". Only a SetupProblem makes pulls fail.
+	SetupProblem, SetupNotice string
 
 	setUp      []string // the engines that setup or the Helm chart has configured
 	anyRunning bool
@@ -54,6 +56,7 @@ func SurveyHost(host fs.FS, m Mirror) Survey {
 		switch {
 		case e.Name == "docker" && v.runsDocker():
 			s.Engines[e.Name] = v.docker(e)
+			s.SetupProblem, s.SetupNotice = v.outdatedDocker(e)
 			// With the containerd image store, hosts.toml works even without the mirror in daemon.json.
 			s.mayUseNode = s.mayUseNode || v.hostsDirs(dockerHostsDir(e)).UsesFarm()
 		case e.Name == "containerd" && v.hasAny(e.Socket):

@@ -65,6 +65,10 @@ func withValue(text string, path toml.Key, value any) (string, error) {
 		candidates = append(candidates, text[:at[1]]+indent+"  "+line+"\n"+text[at[1]:])
 	}
 
+	if len(parent) == 0 {
+		candidates = append(candidates, line+"\n"+text)
+	}
+
 	for _, candidate := range append(candidates, fmt.Sprintf("%s\n[%s]\n  %s\n", text, parent, line)) {
 		var got table
 		if _, err := toml.Decode(candidate, &got); err == nil && reflect.DeepEqual(got, want) {

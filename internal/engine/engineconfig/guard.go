@@ -1,0 +1,103 @@
+package engineconfig
+
+import (
+	"errors"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+
+	"golang.org/x/sys/unix"
+
+	"github.com/pullonce/pullonce/internal/oci"
+)
+
+// A guard is a hosts.toml that makes Docker verify a registry's certificate although registry-mirrors is set (ADR 48).
+// Without one, Docker 28 and later skip verification if DNS answers with a loopback address, even if the next answer
+// sends the connection elsewhere. Docker does not do so for a registry that has two hosts, so a guard adds a second
+// host that is never used.
+
+const (
+	guardHeader = copyHeader +
+		"# Docker ignores insecure-registries wherever a host is listed here. Run setup again if you change that list.\n"
+
+	// guardHost needs no DNS, and no program can listen on its port. Docker never contacts it, because every request
+	// needs a capability that it lacks.
+	guardHost  = "https://127.0.0.1:0"
+	guardEntry = "[host.\"" + guardHost + "\"]\n  capabilities = [\"resolve\"]\n"
+	// exemptEntry replaces guardEntry in a file whose only purpose is to keep the guard in _default from applying.
+	exemptEntry = "[host]\n"
+)
+
+func isGuard(text string) bool { return strings.HasPrefix(text, guardHeader) }
+
+// guardEntries returns the entry for each of Docker's directories that needs a guard. trusted lists the directories
+// that will contain the node's certificate.
+func guardEntries(e Engine, info dockerInfo, m Mirror, trusted []string) map[string]string {
+	root := dockerHostsDir(e)
+	entries := map[string]string{filepath.Join(root, defaultDir): guardEntry}
+
+	// A registry with its own certificates does not use _default. The proxy verifies registries for Docker, and
+	// follows changes to their certificates, which a guard would prevent.
+	existing, _ := os.ReadDir(root)
+	for _, entry := range existing {
+		dir := filepath.Join(root, entry.Name())
+		needsGuard := entry.Name() != oci.DockerHub && !e.isProxied(info, hostsDirName(dir))
+		if needsGuard && certificateSettings(dir) != "" {
+			entries[dir] = guardEntry
+		}
+	}
+
+	// Hosted images keep using plain HTTP on port 80, or if the node has no certificate.
+	if m.HostedPrefix != "" {
+		entries[filepath.Join(root, m.HostedPrefix)] = exemptEntry
+		entries[filepath.Join(root, m.hostedAddress())] = exemptEntry
+	}
+	for _, dir := range trusted {
+		entries[dir] = guardEntry
+	}
+	return entries
+}
+
+// setGuards adds the changes that write a guard with the given entry into each directory, and that delete all other
+// guards. It skips any directory that has another hosts.toml or that setup cannot write to.
+func (l *changeList) setGuards(e Engine, entries map[string]string, trusted []string) error {
+	root := dockerHostsDir(e)
+	paths := hostsTree{configPath: root}.files()
+	for dir := range entries {
+		paths = append(paths, filepath.Join(dir, hostsFile))
+	}
+
+	for _, path := range slices.Compact(slices.Sorted(slices.Values(paths))) {
+		dir := filepath.Dir(path)
+		if isManagedElsewhere(dir) {
+			continue
+		}
+
+		var own []string
+		if slices.Contains(trusted, dir) {
+			own = []string{filepath.Join(dir, trustedName)}
+		}
+
+		err := l.amend(root, path, func(file Content) (Content, error) {
+			switch {
+			case file.Exists && !isGuard(file.Text):
+				return file, nil
+			case entries[dir] == "":
+				return Content{}, nil
+			}
+			return Content{guardHeader + certificateSettings(dir, own...) + entries[dir], true}, nil
+		})
+		if err != nil && entries[dir] != "" {
+			return err
+		}
+	}
+	return nil
+}
+
+// isManagedElsewhere reports whether dir is a symbolic link, is immutable, or is on a read-only file system.
+func isManagedElsewhere(dir string) bool {
+	_, linkErr := os.Readlink(dir)
+	err := unix.Access(dir, unix.W_OK)
+	return linkErr == nil || errors.Is(err, unix.EROFS) || errors.Is(err, unix.EPERM)
+}

@@ -1,0 +1,161 @@
+package engineconfig
+
+import (
+	"errors"
+	"maps"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"testing"
+)
+
+// guardedDirs returns the space-separated names of the directories whose hosts.toml lists the guard's host.
+func guardedDirs(t *testing.T, e Engine) string {
+	t.Helper()
+	var dirs []string
+	files := filesIn(t, dockerHostsDir(e))
+	for _, name := range slices.Sorted(maps.Keys(files)) {
+		if strings.Contains(files[name], `[host."https://127.0.0.1:0"]`) {
+			dirs = append(dirs, filepath.Dir(name))
+		}
+	}
+	return strings.Join(dirs, " ")
+}
+
+func TestGuardsLeaveOperatorsSettingsAlone(t *testing.T) {
+	const nodeDirs = "farm.internal:5000 localhost:5000"
+	for name, c := range map[string]struct{ file, text, want string }{
+		"default":           {daemonFile, "{}\n", "_default " + nodeDirs},
+		"private CA":        {"certs.d/corp.example/ca.crt", "", "_default corp.example " + nodeDirs},
+		"CA for Docker Hub": {"certs.d/docker.io/ca.crt", "", "_default " + nodeDirs},
+		"own default":       {"certs.d/_default/hosts.toml", "[host.a]\n", nodeDirs},
+		"empty list":        {daemonFile, `{"insecure-registries": []}`, "_default " + nodeDirs},
+		"insecure registry": {daemonFile, `{"insecure-registries": ["old.example"]}`, ""},
+		"insecure loopback": {daemonFile, `{"insecure-registries": ["127.0.0.0/8"]}`, ""},
+	} {
+		t.Run(name, func(t *testing.T) {
+			e := packagedDocker(t, map[string]string{c.file: c.text})
+			before := filesIn(t, e.Dir)
+			apply(t, e, hostedMirror)
+
+			if got := guardedDirs(t, e); got != c.want {
+				t.Errorf("guarded directories = %q; want %q", got, c.want)
+			}
+			checkStableAndReversible(t, e, hostedMirror, before)
+		})
+	}
+}
+
+// Without a certificate, the node serves hosted images only over plain HTTP, which the default guard would forbid.
+func TestGuardsExemptNodeWithoutCertificate(t *testing.T) {
+	e := dockerWith(t, nil)
+	apply(t, e, hostedMirror)
+
+	if got := guardedDirs(t, e); got != "_default" || !exists(filepath.Join(dockerHostsDir(e), "farm.internal:5000")) {
+		t.Errorf("guarded directories = %q; want only _default, and a directory for farm.internal:5000", got)
+	}
+}
+
+func TestGuardsSkipLinkedDirectory(t *testing.T) {
+	e := packagedDocker(t, nil)
+	shared := t.TempDir()
+	must(t, errors.Join(replace(shared, "ca.crt", ""), os.Mkdir(dockerHostsDir(e), 0o755),
+		os.Symlink(shared, filepath.Join(dockerHostsDir(e), "corp.example"))))
+
+	apply(t, e, hostedMirror)
+	if got := filesIn(t, shared); len(got) != 1 {
+		t.Errorf("files in the linked directory = %q; want only ca.crt", got)
+	}
+}
+
+// A registry's guard becomes a mirror entry when the registry is added, and returns when it is removed.
+func TestGuardsGiveWayToMirror(t *testing.T) {
+	e := packagedDocker(t, map[string]string{"certs.d/corp.example/ca.crt": ""})
+	before := filesIn(t, e.Dir)
+	apply(t, e, hostedMirror)
+	guard := textOf(t, dockerHostsDir(e), "corp.example", hostsFile)
+	if !strings.Contains(guard, "corp.example/ca.crt") {
+		t.Errorf("guard = %q; want it to list the registry's CA", guard)
+	}
+
+	withCorp := hostedMirror
+	withCorp.Upstreams = []string{"docker.io", "corp.example"}
+	apply(t, e, withCorp)
+	if got := mirroredRegistries(e); !strings.Contains(got, "corp.example") || strings.Contains(guardedDirs(t, e), "corp") {
+		t.Errorf("mirrored = %q, guarded = %q; want corp.example only among the mirrored", got, guardedDirs(t, e))
+	}
+
+	apply(t, e, hostedMirror)
+	checkFile(t, filepath.Join(dockerHostsDir(e), "corp.example", hostsFile), guard)
+	checkStableAndReversible(t, e, hostedMirror, before)
+}
+
+// Status reports each outdated state with the command that corrects it, and reports nothing once setup has run again.
+func TestSurveyReportsOutdatedDockerSetup(t *testing.T) {
+	const mirrors = `{"registry-mirrors": ["http://127.0.0.1:5000"]`
+	for name, c := range map[string]struct {
+		daemon, removed         string // the new daemon.json, and a pattern for the deleted directories
+		wantProblem, wantNotice string
+	}{
+		"current":       {},
+		"older release": {removed: "[_lf]*", wantNotice: "certificate settings are out of date"},
+		"older release with insecure list": {
+			daemon:      mirrors + `, "insecure-registries": []}`,
+			removed:     "[_lf]*",
+			wantProblem: "Docker 29.10 and later cannot pull",
+		},
+		"new insecure registry": {
+			daemon:      mirrors + `, "insecure-registries": ["old.example"]}`,
+			wantProblem: "may ignore insecure-registries",
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			e := packagedDocker(t, nil)
+			root := filepath.Dir(filepath.Dir(e.Dir))
+			must(t, replace(root, "run/docker.sock", ""))
+			apply(t, e, hostedMirror)
+
+			if c.daemon != "" {
+				must(t, replace(e.Dir, daemonFile, c.daemon))
+			}
+			if c.removed != "" {
+				dirs, _ := filepath.Glob(filepath.Join(dockerHostsDir(e), c.removed))
+				for _, dir := range dirs {
+					must(t, os.RemoveAll(dir))
+				}
+			}
+
+			s := SurveyHost(os.DirFS(root), hostedMirror)
+			for got, want := range map[*string]string{&s.SetupProblem: c.wantProblem, &s.SetupNotice: c.wantNotice} {
+				if !strings.Contains(*got, want) || strings.HasSuffix(*got, "p2pctl setup docker") != (want != "") {
+					t.Errorf("survey reports %q; want %q with the command", *got, want)
+				}
+			}
+			if err := e.CheckDockerVerification(t.Context(), hostedMirror); (err != nil) != (c.daemon+c.removed != "") {
+				t.Errorf("CheckDockerVerification() = %v; want an error only if a file has changed", err)
+			}
+
+			apply(t, e, hostedMirror)
+			if s := SurveyHost(os.DirFS(root), hostedMirror); s.SetupProblem+s.SetupNotice != "" {
+				t.Errorf("survey after another setup reports %q; want nothing", s.SetupProblem+s.SetupNotice)
+			}
+		})
+	}
+}
+
+func TestSurveyReportsFastStartWithoutLazyPull(t *testing.T) {
+	files := afterSetup(t, "docker", "run/docker.sock")
+	withFastStart, err := withStorageDriver(files["etc/docker/daemon.json"])
+	must(t, err)
+
+	for text, want := range map[string]bool{
+		withFastStart: false,
+		strings.Replace(withFastStart, `,"lazy-pull":true`, "", 1): true,
+	} {
+		notice := SurveyHost(files.with("etc/docker/daemon.json", text).fs(), surveyed).SetupNotice
+		if got := strings.HasSuffix(notice, "--fast-start"); got != want {
+			t.Errorf("notice for %s = %q; want the fast start command: %t", text, notice, want)
+		}
+	}
+}
