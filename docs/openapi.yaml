@@ -717,6 +717,10 @@ components:
           $ref: '#/components/schemas/Served'
         server:
           type: boolean
+        setup_notice:
+          type: string
+        setup_problem:
+          type: string
         started:
           format: date-time
           type: string
@@ -836,6 +840,10 @@ components:
           $ref: '#/components/schemas/Served'
         server:
           type: boolean
+        setup_notice:
+          type: string
+        setup_problem:
+          type: string
         started:
           format: date-time
           type: string
@@ -1242,6 +1250,8 @@ components:
           items:
             type: string
           type: array
+        bypassed_pins:
+          type: integer
         bytes_received:
           type: integer
         denied_private_pulls:

@@ -225,6 +225,7 @@ func (o adminBackend) upstreamStatus() adminapi.Upstream {
 		Builtin:            o.n.upstreams.Builtin(),
 		Aliases:            o.n.upstreamAliases(),
 		DeniedPrivatePulls: o.n.pulls.DeniedPrivatePulls(),
+		BypassedPins:       o.n.pulls.BypassedPins(),
 	}
 
 	for name, configured := range o.n.cfg.Mirror.Upstreams {

@@ -20,7 +20,7 @@ func (n *Node) surveyEngines(required ...string) engineconfig.Survey {
 		host = "127.0.0.1"
 	}
 
-	m := engineconfig.Mirror{Address: net.JoinHostPort(host, port)}
+	m := engineconfig.Mirror{Address: net.JoinHostPort(host, port), HostedPrefix: n.cfg.Hosted.Prefix}
 	aliases := n.upstreamAliases()
 	for _, name := range n.cfg.Registry.Names.Upstreams {
 		isOmittedAlias := aliases[name] != "" && !slices.Contains(required, name)
@@ -44,6 +44,8 @@ func (n *Node) addSurvey(s *adminapi.NodeStatus) {
 	s.Coverage = survey.Engines
 	s.ProxyProblem = survey.ProxyProblem
 	s.OverrideProblem = survey.OverrideProblem
+	s.SetupProblem = survey.SetupProblem
+	s.SetupNotice = survey.SetupNotice
 	s.CertificateProblem = n.certificateProblem()
 
 	isServerPod := n.cfg.InPod && n.server

@@ -10,6 +10,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/pullonce/pullonce/internal/engine/engineconfig"
 	"github.com/pullonce/pullonce/internal/support/hostnet"
 	"github.com/pullonce/pullonce/registryapi"
 )
@@ -167,6 +168,8 @@ func (n *Node) openRegistry(ctx context.Context) error {
 		n.cfg.Registry.BlobLocation = n.mirror.BlobLocation
 	}
 	n.cfg.Registry.Pulls = n.pulls
+	n.cfg.Registry.LocalCertFile = engineconfig.NodeCertificateFile
+	n.cfg.Registry.IsPinned = n.pins.IsTagPinned
 	n.cfg.Registry.Tokens = tokenRelay{n}
 
 	handler, err := registryapi.New(n.cfg.Registry, n.mirror, n.log, n.metrics)

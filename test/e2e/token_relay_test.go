@@ -22,6 +22,7 @@ import (
 	"github.com/pullonce/pullonce/test/hub"
 	"github.com/pullonce/pullonce/test/images"
 	"github.com/pullonce/pullonce/test/netfarm"
+	"github.com/pullonce/pullonce/test/process"
 )
 
 // A relayFarm has a server with containerd 2, an agent with containerd 2 and no egress, and an agent with containerd
@@ -49,8 +50,8 @@ func TestTokenRelayKeepsPins(t *testing.T) {
 	}, netfarm.OneName("corp.example"))
 	f := newRelayFarm(t, w)
 
-	f.checkUpstream(corp)
 	f.checkHosted()
+	f.checkUpstream(corp)
 
 	for _, h := range f.all {
 		logs, _ := filepath.Glob(filepath.Join(h.Dir(), "p2pd*.log"))
@@ -102,7 +103,7 @@ func newRelayFarm(t *testing.T, w *world) relayFarm {
 }
 
 // checkUpstream checks that passwords and identity tokens get the pinned version of a private image (P7) from a single
-// download (P1), and that other credentials get nothing (P6).
+// download (P1), and that other credentials get nothing (P6) and cause a warning.
 func (f relayFarm) checkUpstream(corp *hub.Hub) {
 	const name = "corp.example/team/app:stable"
 	pinned := f.image(f.t, corp, "team/app", "stable", images.Spec{Layers: images.RandomLayers(1, mib)})
@@ -126,6 +127,14 @@ func (f relayFarm) checkUpstream(corp *hub.Hub) {
 			f.t.Errorf("pull as %q succeeded; want an error", creds.User)
 		}
 	}
+
+	f.must(process.Poll(f.ctx, func(context.Context) error {
+		text := fmt.Sprint(f.p2pctl(f.all[0], "status"))
+		if !strings.Contains(text, "exit status 3") || !strings.Contains(text, "pinned private image") {
+			return fmt.Errorf("status = %s; want exit code 3 and a warning about the pin", text)
+		}
+		return nil
+	}))
 }
 
 // checkHosted pushes through an agent and pulls on every host, with tokens from an external service.

@@ -55,6 +55,10 @@ type NodeStatus struct {
 	// CertificateProblem describes a registry certificate that no longer matches the engine's hosts.toml files, and how
 	// to correct it. It is empty if there is none.
 	CertificateProblem string `json:"certificate_problem,omitempty"`
+	// SetupProblem and SetupNotice explain why p2pctl setup must run again on the host, or are empty. Only a
+	// SetupProblem makes pulls fail.
+	SetupProblem string `json:"setup_problem,omitempty"`
+	SetupNotice  string `json:"setup_notice,omitempty"`
 	// NoUDP reports whether the node receives no UDP gossip even though it has discovered other members.
 	NoUDP bool `json:"no_udp,omitempty"`
 	// PinCount is the number of pins known to the node. NextPinExpiry identifies the next pin to expire, or is zero if
@@ -169,6 +173,9 @@ type Upstream struct {
 	// DeniedPrivatePulls is the number of recent private image pulls that the node rejected for lack of valid
 	// credentials.
 	DeniedPrivatePulls int `json:"denied_private_pulls,omitempty"`
+	// BypassedPins is the number of pinned tags for which an engine on the host has recently left an authentication
+	// challenge unanswered.
+	BypassedPins int `json:"bypassed_pins,omitempty"`
 }
 
 // UpstreamStats describes a node's connection to one upstream.

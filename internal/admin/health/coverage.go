@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"maps"
 	"slices"
+	"strings"
 
 	"github.com/pullonce/pullonce/internal/admin/adminapi"
 	"github.com/pullonce/pullonce/internal/imageapi"
@@ -91,4 +92,21 @@ func (s *assessment) checkBypassed() {
 	s.notify(adminapi.WarnUnmirrored, "", fmt.Sprintf("pulls from %s bypass the farm on %s",
 		summarizeList(slices.Compact(registries)), summarizeHosts(hosts)))
 	s.Warnings[len(s.Warnings)-1].Advice = defaultAdvice(adminapi.WarnEngine)
+}
+
+// checkOutdatedSetup adds one notice for each reason why hosts should run setup again. After an upgrade, the same
+// reason applies to most hosts. The kind is the same as in checkBypassed, because pulls keep working.
+func (s *assessment) checkOutdatedSetup() {
+	hosts := map[string][]string{}
+	for n := range s.statuses() {
+		if n.SetupNotice != "" {
+			hosts[n.SetupNotice] = append(hosts[n.SetupNotice], n.ID)
+		}
+	}
+
+	for _, notice := range slices.Sorted(maps.Keys(hosts)) {
+		reason, command, _ := strings.Cut(notice, ": ")
+		s.notify(adminapi.WarnUnmirrored, "", reason+" on "+summarizeHosts(hosts[notice]))
+		s.Warnings[len(s.Warnings)-1].Advice = adminapi.Truncate(command + " on each of these hosts")
+	}
 }

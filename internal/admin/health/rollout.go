@@ -17,9 +17,9 @@ const pinExpiryNotice = 24 * time.Hour
 // checkEngine adds a warning for the most serious problem with the node's container engine, if there is one. It
 // always reports tags that differ from their pins, because p2pengine does not correct all of them.
 //
-// Only four problems mark the farm as degraded: a broken proxy, an overridden block or redirect, an engine that
-// bypasses the node while a tag is pinned, and outdated certificate settings. A stale digest for a pinned tag is only a
-// notice, because it is normal until a deployment reaches the host.
+// Only these problems mark the farm as degraded: a broken proxy, an overridden block or redirect, an engine that
+// bypasses the node while a tag is pinned, and outdated settings that can make pulls fail. A stale digest for a pinned
+// tag is only a notice, because it is normal until a deployment reaches the host.
 func (s *assessment) checkEngine(n *adminapi.NodeStatus) {
 	e := n.Engine
 	switch {
@@ -31,6 +31,8 @@ func (s *assessment) checkEngine(n *adminapi.NodeStatus) {
 		s.warn(adminapi.WarnEngine, n.ID, "the engine does not pull through Pullonce, so it ignores pins")
 	case n.CertificateProblem != "":
 		s.warn(adminapi.WarnEngine, n.ID, n.CertificateProblem)
+	case n.SetupProblem != "":
+		s.warn(adminapi.WarnEngine, n.ID, n.SetupProblem)
 	case e.NoMirror:
 		s.notify(adminapi.WarnEngine, n.ID, "the engine does not pull through Pullonce")
 	case e.Error != "":

@@ -222,6 +222,27 @@ func (s *assessment) checkUnmirrored() {
 		"clients have requested registries that are not mirrored: "+strings.Join(slices.Compact(names), ", "))
 }
 
+const bypassedPinAdvice = "find the image with `p2pctl pulls --node HOST`, and check the engine's credentials and log; " +
+	"Docker needs `p2pctl setup docker --proxy`, and Podman needs upstreams.NAME.shared"
+
+// checkBypassedPins adds one warning for the hosts whose engines did not authenticate for a pinned tag. An engine then
+// pulls from the upstream, which ignores the pin.
+func (s *assessment) checkBypassedPins() {
+	var hosts []string
+	for n := range s.statuses() {
+		if n.Upstream.BypassedPins > 0 {
+			hosts = append(hosts, n.ID)
+		}
+	}
+	if len(hosts) == 0 {
+		return
+	}
+
+	s.warn(adminapi.WarnPrivate, "", "an engine on "+summarizeHosts(hosts)+
+		" requested a pinned private image without valid credentials, and may have pulled the unpinned version")
+	s.Warnings[len(s.Warnings)-1].Advice = bypassedPinAdvice
+}
+
 // checkDeniedPulls adds one notice about private image pulls that were rejected for lack of credentials. This does not
 // degrade the farm, because any client can trigger the notice.
 func (s *assessment) checkDeniedPulls() {

@@ -187,3 +187,48 @@ func TestBlockClearsOnlyAuthenticatedDenial(t *testing.T) {
 		}
 	})
 }
+
+// An engine that does not answer the challenge for a pinned tag pulls from the upstream, which ignores the pin (P7).
+func TestStatusWarnsAboutBypassedPin(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.PrivateFarm(t, 1, true, nil)
+		n := f.Nodes[0]
+		testfarm.PutImage(t, f, 4403, testfarm.SecretRepo, "1", 2048)
+		testfarm.PutImage(t, f, 4404, testfarm.SecretRepo, "2", 2048)
+		testfarm.RunImageCommand(t, f, imageapi.SetPin, testfarm.SecretRepo+":1", imageapi.Request{})
+
+		request := func(agent, tag, user string) {
+			header := slices.Concat(testfarm.AcceptAll, []string{"User-Agent", agent})
+			if user != "" {
+				header = append(header, testfarm.BearerOf(t, f, user, testfarm.SecretRepo)...)
+			}
+			n.Request(t.Context(), http.MethodHead, testfarm.SecretRepo+"/manifests/"+tag+"?ns=docker.io", header...)
+		}
+		check := func(after time.Duration, what string, want bool) {
+			t.Helper()
+			time.Sleep(after)
+			s, _ := testfarm.StatusAt(t, n, "")
+			if s.Degraded != want || strings.Contains(s.Summary, "pinned private image") != want {
+				t.Errorf("status %v after %s = %q; want a warning about the pin: %t", after, what, s.Summary, want)
+			}
+		}
+
+		const engine = "containerd/v2.4.4"
+		request(engine, "2", "")
+		request("curl/8.14.1", "1", "")
+		check(time.Minute, "an unpinned tag and another client", false)
+
+		request(engine, "1", "")
+		check(5*time.Second, "the challenge", false)
+		check(time.Minute, "no answer", true)
+		request(engine, "2", "alice")
+		request(engine, "1", "bob")
+		check(time.Second, "another tag and a rejected token", true)
+		request(engine, "1", "alice")
+		check(time.Second, "a successful pull", false)
+
+		request(engine, "1", "")
+		check(4*time.Minute, "a second challenge", true)
+		check(time.Minute, "the warning", false)
+	})
+}
