@@ -91,6 +91,16 @@ else
 	$(SYSTEM_TEST) $(SYSTEM_PACKAGES)
 endif
 
+# ENGINES=dir  a directory with any of dockerd, docker, docker-proxy, containerd, containerd-shim-runc-v2, ctr and podman
+# PKG and RUN work as for test-system.
+ENGINE_PACKAGES := ./test/deb ./test/e2e ./test/kube ./test/faststart
+.PHONY: test-engines
+test-engines: ## run the engine tests with the programs in ENGINES=directory in place of the newest engines; needs root
+	@[ -d '$(ENGINES)' ] || { echo 'set ENGINES to a directory of engine binaries' >&2; exit 2; }
+	./scripts/setup-test-tools.sh engines
+	./scripts/use-engines.sh '$(ENGINES)' .cache/engines
+	PULLONCE_TEST_ENGINES='$(CURDIR)/.cache/engines' $(MAKE) test-system PKG='$(or $(PKG),$(ENGINE_PACKAGES))'
+
 # DAYS=500   last simulated day to run; the day number is the random seed
 # FIRST=101  first simulated day to run
 DAYS  ?= 100

@@ -5,6 +5,11 @@ name: system
 
 on:
   workflow_call:
+    inputs:
+      latest_engines:
+        description: In a scheduled run, test the latest engine releases instead of running make test-long.
+        type: boolean
+        default: false
     outputs:
       passed:
         description: Is "true" if the system tests ran and passed.
@@ -40,8 +45,14 @@ jobs:
         with: {go-version: "1.27", check-latest: true, cache: false}
       - if: github.event_name != 'schedule'
         run: .ci/run
-      - if: github.event_name == 'schedule' || github.ref_type == 'tag' # it also checks the files of a release
+      # For a tag, make test-long also checks the files of the release.
+      - if: (github.event_name == 'schedule' && !inputs.latest_engines) || github.ref_type == 'tag'
         run: make test-long
+      - if: github.event_name == 'schedule' && inputs.latest_engines
+        run: |
+          scripts/fetch-latest-engines.sh "$RUNNER_TEMP/engines"
+          make test-engines ENGINES="$RUNNER_TEMP/engines" TEST_FLAGS='-timeout 2h'
+        env: {CI: "true", PULLONCE_TEST_LONG: "1"}
       - if: failure() && steps.ref.outcome != 'failure' # the runner may still have the logs of an earlier run
         uses: actions/upload-artifact@v4
         with:

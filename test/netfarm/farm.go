@@ -34,13 +34,16 @@ type Config struct {
 	Dir string
 	// Keep prevents Close from removing the farm's files.
 	Keep bool
+	// Programs is an optional directory that all hosts search for programs before the system's directories.
+	Programs string
 }
 
 // A Farm is a set of hosts that can reach each other.
 type Farm struct {
-	name string
-	dir  string
-	keep bool
+	name     string
+	dir      string
+	keep     bool
+	programs string
 
 	mu     sync.Mutex
 	hosts  []*Host
@@ -64,6 +67,7 @@ func New(ctx context.Context, cfg Config) (*Farm, error) {
 	removeAbandoned(ctx, cfg.Dir)
 
 	f := &Farm{name: fmt.Sprintf("%s%s-%d", namePrefix, owner, farmCount.Add(1)), keep: cfg.Keep}
+	f.programs = cfg.Programs
 	f.dir = filepath.Join(cfg.Dir, f.name)
 	if err := os.Mkdir(f.dir, 0o755); err != nil {
 		return nil, fmt.Errorf("create the farm's directory: %w", err)

@@ -108,8 +108,10 @@ func (h *Host) start(spec Spec, stdout io.Writer) (*process.Process, error) {
 	cmd.ExtraFiles = spec.Files
 
 	path := "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
-	if h.programs != "" {
-		path = h.programs + ":" + path
+	for _, dir := range []string{h.farm.programs, h.programs} {
+		if dir != "" {
+			path = dir + ":" + path
+		}
 	}
 	cmd.Env = append([]string{"PATH=" + path, "HOME=" + h.dir, "TMPDIR=" + h.dir, "SSL_CERT_FILE=" + h.farm.CAFile()},
 		spec.Env...)

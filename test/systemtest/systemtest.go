@@ -49,7 +49,12 @@ var interrupted = sync.OnceValue(func() context.Context {
 func NewFarm(t *testing.T, programs ...string) *netfarm.Farm {
 	t.Helper()
 	needs.NoError(t, netfarm.CheckPrerequisites(programs...))
-	farm, err := netfarm.New(interrupted(), netfarm.Config{Keep: Keep()})
+	cfg := netfarm.Config{Keep: Keep()}
+	if dir := os.Getenv(enginesEnv); dir != "" {
+		cfg.Programs = filepath.Join(dir, "bin")
+	}
+
+	farm, err := netfarm.New(interrupted(), cfg)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -70,8 +75,17 @@ func Keep() bool { return os.Getenv("KEEP") != "" }
 func Cache(path string) string { return filepath.Join(root(), ".cache", path) }
 
 // Tool returns the absolute path of a program or directory that scripts/setup-test-tools.sh installs, such as
-// "docker-26/dockerd".
-func Tool(path string) string { return Cache(filepath.Join("tools", path)) }
+// "docker-26/dockerd". Under make test-engines, it returns the replacements for the newest engines instead.
+func Tool(path string) string {
+	name, _, _ := strings.Cut(path, "/")
+	if dir := os.Getenv(enginesEnv); dir != "" && (name == "docker-29" || name == "containerd-2") {
+		return filepath.Join(dir, path)
+	}
+	return Cache(filepath.Join("tools", path))
+}
+
+// enginesEnv is the variable that make test-engines sets to the directory that scripts/use-engines.sh has prepared.
+const enginesEnv = "PULLONCE_TEST_ENGINES"
 
 var root = sync.OnceValue(func() string {
 	out, err := exec.Command("go", "env", "GOMOD").Output()
