@@ -20,6 +20,8 @@ components:
           type: string
         gossip:
           type: string
+        loopback_tls:
+          type: boolean
         peer:
           type: string
         registry:

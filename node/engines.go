@@ -21,6 +21,7 @@ func (n *Node) surveyEngines(required ...string) engineconfig.Survey {
 	}
 
 	m := engineconfig.Mirror{Address: net.JoinHostPort(host, port), HostedPrefix: n.cfg.Hosted.Prefix}
+	m.LacksTLS = !n.canServeLoopbackTLS()
 	aliases := n.upstreamAliases()
 	for _, name := range n.cfg.Registry.Names.Upstreams {
 		isOmittedAlias := aliases[name] != "" && !slices.Contains(required, name)
@@ -38,9 +39,14 @@ func (n *Node) surveyEngines(required ...string) engineconfig.Survey {
 	return engineconfig.Survey{}
 }
 
+func (n *Node) canServeLoopbackTLS() bool {
+	return n.cfg.HostFiles != nil && engineconfig.CanReadCertificate(n.cfg.HostFiles)
+}
+
 // addSurvey fills in the fields of s that describe the engines' files.
 func (n *Node) addSurvey(s *adminapi.NodeStatus) {
 	survey := n.surveyEngines()
+	s.Addresses.LoopbackTLS = n.canServeLoopbackTLS()
 	s.Coverage = survey.Engines
 	s.ProxyProblem = survey.ProxyProblem
 	s.OverrideProblem = survey.OverrideProblem

@@ -1,6 +1,7 @@
 package registryapi
 
 import (
+	"cmp"
 	"net/http"
 	"strings"
 	"time"
@@ -28,7 +29,8 @@ func (h *Handler) serveProbe(w http.ResponseWriter, r *http.Request) bool {
 	}
 
 	if path := strings.TrimPrefix(r.URL.Path, "/"); strings.HasPrefix(path, oci.ProbePrefix) {
-		if _, arrived := h.probes.Get(oci.Repository{Upstream: r.URL.Query().Get("ns"), Path: path}); !arrived {
+		upstream := cmp.Or(r.URL.Query().Get("ns"), h.cfg.Names.Default)
+		if _, arrived := h.probes.Get(oci.Repository{Upstream: upstream, Path: path}); !arrived {
 			w.WriteHeader(http.StatusNoContent)
 		}
 		return true

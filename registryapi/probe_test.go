@@ -61,3 +61,25 @@ func TestProbeRequestIsRecordedWithoutSideEffects(t *testing.T) {
 		}
 	}
 }
+
+// p2pctl does not know the default upstream, to which a test pull from the node's own address belongs.
+func TestProbeQueryAssumesDefaultUpstream(t *testing.T) {
+	const node, path = "http://localhost:5000", oci.ProbePrefix + "abc"
+	cfg := registrytest.HostedConfig()
+	cfg.Names.Default = "quay.io"
+	cfg.Hosting = struct{ registryapi.Hosting }{}
+	handler := registrytest.NewHandler(t, cfg.Config, struct{ registryapi.Registry }{}, prometheus.NewRegistry())
+
+	synctest.Test(t, func(t *testing.T) {
+		status := func(url string) int {
+			w := httptest.NewRecorder()
+			handler.ServeHTTP(w, httptest.NewRequestWithContext(t.Context(), http.MethodGet, url, http.NoBody))
+			return w.Code
+		}
+
+		status(node + "/v2/" + path + "/manifests/latest")
+		if got := status(node + "/" + path + "?ns="); got != http.StatusOK {
+			t.Errorf("query without an upstream = %d; want 200", got)
+		}
+	})
+}

@@ -80,11 +80,12 @@ func (h *Handler) offerTokenRelay(w *response, r *http.Request, repo oci.Reposit
 		return
 	}
 
-	scheme := "http"
+	// Without TLS, specify the IP address, so that DNS cannot choose where the password goes.
+	origin := fmt.Sprint("http://", r.Context().Value(http.LocalAddrContextKey))
 	if usesTLS(r) {
-		scheme = "https"
+		origin = "https://" + r.Host
 	}
-	w.tokenRealm = fmt.Sprintf("%s://%s%s%s", scheme, r.Host, tokenPath, repo)
+	w.tokenRealm = origin + tokenPath + repo.String()
 }
 
 // bearerRealm matches the start of the Bearer challenges that nodes generate.

@@ -74,7 +74,7 @@ func TestChallengeSpecifiesNodeOnlyForLocalContainerd(t *testing.T) {
 		host := cmp.Or(c.host, self)
 		want := original
 		if c.relayed {
-			want = `Bearer realm="http://` + host + `/token/quay.io/a/b"`
+			want = `Bearer realm="http://` + self + `/token/quay.io/a/b"`
 		}
 		want += rest
 

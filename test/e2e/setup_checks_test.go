@@ -60,7 +60,7 @@ func TestSetupKeepsCustomCATrustedInDocker29(t *testing.T) {
 	s.run("p2pctl setup docker --reload-timeout 3m",
 		"^harbor.test +only public images use the farm",
 		"^docker.io, ghcr.io and 11 more +only public images use the farm",
-		"^changing 14 hosts.toml files in /etc/docker/certs.d$")
+		"^changing 17 hosts.toml files in /etc/docker/certs.d$")
 	s.run("p2pctl pulls", "^no pulls")
 	s.run("docker pull harbor.test/team/app:1")
 	s.awaitServed()

@@ -88,6 +88,8 @@ type Addresses struct {
 	Gossip     string       `json:"gossip"`
 	Admin      string       `json:"admin"`
 	Containers string       `json:"containers,omitempty"`
+	// LoopbackTLS reports whether the node can serve the certificate that p2pctl setup creates for its own names.
+	LoopbackTLS bool `json:"loopback_tls,omitempty"`
 	// Seeds is the value of the join setting at startup.
 	Seeds []string `json:"seeds,omitempty"`
 }

@@ -84,6 +84,7 @@ func MirrorOf(n adminapi.NodeStatus) (engineconfig.Mirror, error) {
 			m := engineconfig.Mirror{Address: a.String(), Builtin: n.Upstream.Builtin, Aliases: n.Upstream.Aliases}
 			m.ExplicitURL = n.Upstream.ExplicitURL
 			m.NeedsPeers = n.Upstream.NoEgress || n.Trust.Waiting != ""
+			m.LacksTLS = !n.Addresses.LoopbackTLS
 			m.HasP2pengine = n.Engine.Name != ""
 			if n.Hosted != nil {
 				m.HostedPrefix = n.Hosted.Prefix

@@ -43,7 +43,8 @@ func planDocker(ctx context.Context, e Engine, m Mirror) ([]Change, error) {
 	var guards map[string]string
 	mirrors, _ := dockerMirrors(daemon.After.Text)                  // checked by planDaemonFile
 	if startsWith(mirrors, m) && !info.hasOperatorsInsecure(e, m) { // a guard would override insecure-registries
-		guards = guardEntries(e, info, m, trusted)
+		insecure, _ := daemonInsecure(daemon.After.Text)
+		guards = guardEntries(e, info, m, trusted, insecure)
 	}
 	err = changes.setGuards(e, guards, trusted)
 
@@ -56,12 +57,19 @@ func planDaemonFile(e Engine, m Mirror) (Change, error) {
 	previous := e.previousAddresses(m)
 
 	c, err := edit(path, func(text string) (string, error) {
+		if m.skipsDockerHub {
+			return text, nil
+		}
+
 		text, err := previous.withoutPlainAddresses(text, previous.Originals[path].Text)
 		if err == nil {
 			text, err = withPlainAddresses(text, m)
 		}
-		if err != nil || m.skipsDockerHub {
-			return text, err
+		if err == nil && lacksLazyPull(text) { // a reload applies this, whereas the setup of fast start restarts Docker
+			text, err = withStorageDriver(text)
+		}
+		if err != nil {
+			return "", err
 		}
 
 		mirrors, err := dockerMirrors(text)

@@ -29,11 +29,15 @@ const (
 	exemptEntry = "[host]\n"
 )
 
-func isGuard(text string) bool { return strings.HasPrefix(text, guardHeader) }
+// isGuard reports whether setup maintains a hosts.toml as a guard. This includes a guard from the guide for a manual
+// setup.
+func isGuard(text string) bool {
+	return strings.HasPrefix(text, guardHeader) || (strings.Contains(text, guardHost) && haveSameSettings(text, guardEntry))
+}
 
 // guardEntries returns the entry for each of Docker's directories that needs a guard. trusted lists the directories
-// that will contain the node's certificate.
-func guardEntries(e Engine, info dockerInfo, m Mirror, trusted []string) map[string]string {
+// that will contain the node's certificate, and insecure is the value of insecure-registries.
+func guardEntries(e Engine, info dockerInfo, m Mirror, trusted, insecure []string) map[string]string {
 	root := dockerHostsDir(e)
 	entries := map[string]string{filepath.Join(root, defaultDir): guardEntry}
 
@@ -52,6 +56,11 @@ func guardEntries(e Engine, info dockerInfo, m Mirror, trusted []string) map[str
 	if m.HostedPrefix != "" {
 		entries[filepath.Join(root, m.HostedPrefix)] = exemptEntry
 		entries[filepath.Join(root, m.hostedAddress())] = exemptEntry
+	}
+	for _, address := range m.plainAddresses() {
+		if slices.Contains(insecure, address) {
+			entries[filepath.Join(root, address)] = exemptEntry
+		}
 	}
 	for _, dir := range trusted {
 		entries[dir] = guardEntry

@@ -8,6 +8,8 @@ import (
 	"slices"
 	"strings"
 	"testing"
+
+	"github.com/pullonce/pullonce/test/docpage"
 )
 
 // guardedDirs returns the space-separated names of the directories whose hosts.toml lists the guard's host.
@@ -49,8 +51,11 @@ func TestGuardsLeaveOperatorsSettingsAlone(t *testing.T) {
 
 // Without a certificate, the node serves hosted images only over plain HTTP, which the default guard would forbid.
 func TestGuardsExemptNodeWithoutCertificate(t *testing.T) {
-	e := dockerWith(t, nil)
+	e := packagedDocker(t, nil)
 	apply(t, e, hostedMirror)
+	m := hostedMirror
+	m.LacksTLS = true
+	apply(t, e, m)
 
 	if got := guardedDirs(t, e); got != "_default" || !exists(filepath.Join(dockerHostsDir(e), "farm.internal:5000")) {
 		t.Errorf("guarded directories = %q; want only _default, and a directory for farm.internal:5000", got)
@@ -61,7 +66,8 @@ func TestGuardsSkipLinkedDirectory(t *testing.T) {
 	e := packagedDocker(t, nil)
 	shared := t.TempDir()
 	must(t, errors.Join(replace(shared, "ca.crt", ""), os.Mkdir(dockerHostsDir(e), 0o755),
-		os.Symlink(shared, filepath.Join(dockerHostsDir(e), "corp.example"))))
+		os.Symlink(shared, filepath.Join(dockerHostsDir(e), "corp.example")),
+		os.Symlink(shared, filepath.Join(dockerHostsDir(e), "localhost:5000"))))
 
 	apply(t, e, hostedMirror)
 	if got := filesIn(t, shared); len(got) != 1 {
@@ -105,6 +111,7 @@ func TestSurveyReportsOutdatedDockerSetup(t *testing.T) {
 			removed:     "[_lf]*",
 			wantProblem: "Docker 29.10 and later cannot pull",
 		},
+		"other prefix": {removed: "farm.internal:*", wantProblem: "not set up for farm.internal:5000"},
 		"new insecure registry": {
 			daemon:      mirrors + `, "insecure-registries": ["old.example"]}`,
 			wantProblem: "may ignore insecure-registries",
@@ -144,18 +151,29 @@ func TestSurveyReportsOutdatedDockerSetup(t *testing.T) {
 	}
 }
 
-func TestSurveyReportsFastStartWithoutLazyPull(t *testing.T) {
-	files := afterSetup(t, "docker", "run/docker.sock")
-	withFastStart, err := withStorageDriver(files["etc/docker/daemon.json"])
-	must(t, err)
+// A host that enabled fast start with an earlier release gets the feature from a setup that does not restart Docker.
+func TestSetupAddsLazyPullToFastStart(t *testing.T) {
+	const old = `{"features": {"containerd-snapshotter":true}, "storage-driver": "pullonce"}`
+	files := afterSetup(t, "docker", "run/docker.sock").with("etc/docker/daemon.json", old)
+	if got := SurveyHost(files.fs(), surveyed).SetupNotice; !strings.Contains(got, "fast start has no effect") {
+		t.Errorf("notice = %q; want it to mention fast start", got)
+	}
 
-	for text, want := range map[string]bool{
-		withFastStart: false,
-		strings.Replace(withFastStart, `,"lazy-pull":true`, "", 1): true,
-	} {
-		notice := SurveyHost(files.with("etc/docker/daemon.json", text).fs(), surveyed).SetupNotice
-		if got := strings.HasSuffix(notice, "--fast-start"); got != want {
-			t.Errorf("notice for %s = %q; want the fast start command: %t", text, notice, want)
+	e := dockerWith(t, map[string]string{daemonFile: old})
+	apply(t, e, hostedMirror)
+	if got := textOf(t, e.Dir, daemonFile); !strings.Contains(got, `"lazy-pull":true`) {
+		t.Errorf("daemon.json = %s; want lazy-pull enabled", got)
+	}
+}
+
+// The guide's guard for a manual setup gives way to insecure-registries, and is not copied into other files.
+func TestGuardsIncludeFileFromGuide(t *testing.T) {
+	manual := docpage.Read(t, "../../../docs/engines.md").Take("127.0.0.1:0")
+	for daemon, want := range map[string]string{"{}": "_default", `{"insecure-registries": ["old.example"]}`: ""} {
+		e := dockerWith(t, map[string]string{daemonFile: daemon, "certs.d/_default/hosts.toml": manual})
+		apply(t, e, hostedMirror)
+		if got := guardedDirs(t, e); got != want {
+			t.Errorf("guarded directories with daemon.json %s = %q; want %q", daemon, got, want)
 		}
 	}
 }

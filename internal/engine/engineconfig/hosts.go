@@ -137,7 +137,7 @@ func (h hostsTree) withNode(registry, text string, m Mirror) (string, error) {
 
 		if shadowed != "" {
 			text = copyHeader + shadowed
-		} else if strings.HasPrefix(text, copyHeader) {
+		} else if strings.HasPrefix(text, copyHeader) || isGuard(text) {
 			text = ""
 		}
 	}
@@ -146,7 +146,28 @@ func (h hostsTree) withNode(registry, text string, m Mirror) (string, error) {
 	if err != nil || h.isAnonymous {
 		return text, err
 	}
-	return withRegistryTLS(text, registry)
+	if text, err = withRegistryTLS(text, registry); err != nil {
+		return "", err
+	}
+	return withNodeByIP(text, m), nil
+}
+
+// withNodeByIP replaces localhost with the node's IP address in the first host of a hosts.toml, if that entry has
+// certificates. containerd then tries TLS first, and would skip the node because it does not trust the certificate for
+// localhost.
+func withNodeByIP(text string, m Mirror) string {
+	var file tlsSettings
+	_, _ = toml.Decode(text, &file) // withHost has checked the syntax
+	urls, _ := hosts(text)
+	if node := file.Host[urls[0]]; (node.CA == nil && node.Client == nil) || !strings.Contains(urls[0], "//localhost:") {
+		return text
+	}
+
+	edited := strings.NewReplacer(urls[0]+`"`, m.url()+`"`, urls[0]+`'`, m.url()+`'`).Replace(text)
+	if _, err := hosts(edited); err != nil { // the file also lists the IP address
+		return text
+	}
+	return edited
 }
 
 // withRegistryTLS copies the registry's TLS settings to the first host in a hosts.toml, which must be the node.
@@ -186,7 +207,7 @@ func withRegistryTLS(text, registry string) (_ string, err error) {
 func isFromSetup(text string, m Mirror) bool {
 	rest, err := withoutHosts(text, m.hasURL)
 	isOnlyNode := err == nil && strings.TrimSpace(rest) == ""
-	return isOnlyNode || strings.HasPrefix(text, copyHeader)
+	return isOnlyNode || strings.HasPrefix(text, copyHeader) || isGuard(text)
 }
 
 // shadowedSettings returns, in hosts.toml format, the settings that the engine would use for registry if the file

@@ -3,6 +3,8 @@ package engineconfig
 import (
 	"crypto/tls"
 	"encoding/pem"
+	"errors"
+	"fmt"
 	"io/fs"
 	"net"
 	"os"
@@ -10,6 +12,7 @@ import (
 	"reflect"
 	"slices"
 	"strings"
+	"syscall"
 
 	"github.com/BurntSushi/toml"
 
@@ -46,6 +49,28 @@ func (e Engine) etcPath(path string) string {
 // directory's setgid bit for this purpose.
 func sharesFilesWithNode(dir fs.FileInfo, err error) bool {
 	return err == nil && dir.Mode()&fs.ModeSetgid != 0
+}
+
+// mayInstallCertificate reports whether the node can be expected to serve NodeCertificateFile once it exists.
+func (e Engine) mayInstallCertificate(m Mirror) bool {
+	return !m.LacksTLS && sharesFilesWithNode(os.Stat(e.etcPath(nodeConfigDir)))
+}
+
+// CanReadCertificate reports whether this process can read NodeCertificateFile, or will be able to once setup has
+// created it. host is the host's root directory.
+func CanReadCertificate(host fs.FS) bool {
+	_, err := fs.ReadFile(host, fsName(NodeCertificateFile))
+	if !errors.Is(err, fs.ErrNotExist) {
+		return err == nil
+	}
+
+	dir, err := fs.Stat(host, fsName(nodeConfigDir))
+	if !sharesFilesWithNode(dir, err) {
+		return false
+	}
+	owner, hasOwner := dir.Sys().(*syscall.Stat_t)
+	groups, _ := os.Getgroups() // the primary group is enough for the package
+	return os.Geteuid() == 0 || (hasOwner && slices.Contains(append(groups, os.Getegid()), int(owner.Gid)))
 }
 
 func (m Mirror) port() string {
@@ -104,7 +129,7 @@ func certificateNames(text string) []string {
 // m.namedAddresses only. It also returns the directories that then contain a copy.
 func planNodeCertificate(e Engine, m Mirror) (changes changeList, dirs []string, err error) {
 	certificate := ""
-	if sharesFilesWithNode(os.Stat(e.etcPath(nodeConfigDir))) {
+	if e.mayInstallCertificate(m) {
 		err = changes.amend("", e.etcPath(NodeCertificateFile), func(file Content) (_ Content, err error) {
 			file, err = withNodeCertificate(file, m)
 			certificate = publicPart(file.Text)
@@ -119,7 +144,7 @@ func planNodeCertificate(e Engine, m Mirror) (changes changeList, dirs []string,
 			dirs = append(dirs, filepath.Join(dockerHostsDir(e), address),
 				filepath.Dir(hostsTree{configPath: dockerHostsDir(e)}.path(address)))
 		}
-		dirs = slices.Compact(dirs)
+		dirs = slices.DeleteFunc(slices.Compact(dirs), isManagedElsewhere)
 	}
 
 	for _, dir := range dirs {
@@ -129,7 +154,16 @@ func planNodeCertificate(e Engine, m Mirror) (changes changeList, dirs []string,
 		if err != nil {
 			return nil, nil, err
 		}
-		if err := changes.editTrust(e, dir, withTrustedCA); err != nil {
+		err = changes.amend(dockerHostsDir(e), filepath.Join(dir, hostsFile), func(file Content) (Content, error) {
+			if haveSameSettings(file.Text, fmt.Sprintf("server = %q", "http://"+m.hostedAddress())) {
+				return Content{}, nil // the certificate replaces this file, which can send passwords in plain HTTP
+			}
+			return file, nil
+		})
+		if err == nil {
+			err = changes.editTrust(e, dir, withTrustedCA)
+		}
+		if err != nil {
 			return nil, nil, err
 		}
 	}
@@ -174,7 +208,7 @@ func (l *changeList) removeTrust(e Engine, kept []string) error {
 	paths, _ := filepath.Glob(filepath.Join(dockerHostsDir(e), "*", trustedName))
 	for _, path := range paths {
 		dir := filepath.Dir(path)
-		if slices.Contains(kept, dir) {
+		if slices.Contains(kept, dir) || isManagedElsewhere(dir) {
 			continue
 		}
 

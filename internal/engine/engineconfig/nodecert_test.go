@@ -175,3 +175,42 @@ func TestValidateRejectsPrefixWithPath(t *testing.T) {
 		t.Errorf("Validate() = %v; want an error about the hosted prefix", err)
 	}
 }
+
+// If the name disappears from /etc/hosts, these settings send the farm's password to the address from DNS.
+func TestNodeCertificateReplacesPlainHTTP(t *testing.T) {
+	const path, server = "certs.d/farm.internal:5000/hosts.toml", "server = 'http://farm.internal:5000'\n"
+	for name, c := range map[string]struct {
+		file, text  string
+		wantProblem bool
+	}{
+		"only server":    {path, server, false},
+		"other settings": {path, server + "dial_timeout = '5s'\n", true},
+		"insecure entry": {daemonFile, `{"insecure-registries": ["farm.internal:5000"]}`, true},
+	} {
+		e := packagedDocker(t, map[string]string{c.file: c.text})
+		root := filepath.Dir(filepath.Dir(e.Dir))
+		must(t, replace(root, "run/docker.sock", ""))
+		apply(t, e, hostedMirror)
+
+		problem := SurveyHost(os.DirFS(root), hostedMirror).SetupProblem
+		remains := strings.Contains(textOf(t, e.Dir, c.file), "http://farm.internal") || c.file == daemonFile
+		if strings.Contains(problem, "plain HTTP") != c.wantProblem || remains != c.wantProblem {
+			t.Errorf("%s: problem = %q, setting remains = %t; want both: %t", name, problem, remains, c.wantProblem)
+		}
+	}
+}
+
+// With TLS settings, containerd would reject the certificate for localhost and bypass the node.
+func TestSetupReplacesLocalhostInEntryWithCA(t *testing.T) {
+	const entry = "[host.\"http://localhost:5000\"]\n  capabilities = [\"pull\", \"resolve\"]\n"
+	for text, want := range map[string]string{
+		entry:                    "http://localhost:5000",
+		"ca = 'a.crt'\n" + entry: "http://127.0.0.1:5000",
+	} {
+		e, path := engineWith(t, "containerd", "certs.d/ghcr.io/hosts.toml", text)
+		apply(t, e, mirror)
+		if got, _ := hosts(textOf(t, path)); !slices.Equal(got, []string{want}) {
+			t.Errorf("hosts after setup of %q = %q; want only %s", text, got, want)
+		}
+	}
+}

@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"net"
-	"os"
 	"regexp"
 	"slices"
 	"strings"
@@ -74,7 +73,7 @@ func (e Engine) ownNameAdvice(m Mirror, name string) string {
 	switch {
 	case e.Name != "docker":
 		return `check its settings against "Image names and engine configuration" in hosted.md`
-	case name != m.grantAddress() && !sharesFilesWithNode(os.Stat(e.etcPath(nodeConfigDir))):
+	case name != m.grantAddress() && !e.mayInstallCertificate(m):
 		return "the node has no certificate for this name; " + guide
 	}
 	return "if sudo p2pctl setup docker does not correct this, " + guide
@@ -127,11 +126,12 @@ func (h hostsTree) hostedNames(m Mirror) (names []string) {
 	return names
 }
 
-// upstreamAt returns the upstream that the node assumes for an image whose name starts with registry.
+// upstreamAt returns the upstream that the node assumes for an image whose name starts with registry. It returns ""
+// for the node's default upstream.
 func (m Mirror) upstreamAt(registry string) string {
 	switch {
 	case m.isAt(registry):
-		return oci.DockerHub
+		return ""
 	case registry == m.hostedAddress():
 		return m.HostedPrefix
 	}

@@ -43,6 +43,8 @@ type Mirror struct {
 	ExplicitURL []string
 	// HostedPrefix is the registry name of the farm's own images, such as farm.internal, or "".
 	HostedPrefix string
+	// LacksTLS indicates that the running node would not serve NodeCertificateFile.
+	LacksTLS bool
 	// HasP2pengine indicates that p2pengine is running on the host.
 	HasP2pengine bool
 	// NotRunning indicates that the node has not started yet, so test pulls are not possible.
