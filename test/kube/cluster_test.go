@@ -98,6 +98,10 @@ type cluster struct {
 	api     *http.Client
 	nodes   map[string]*node
 
+	// pullsPrivateFromHub disables containerd's destination policy. Unlike the real Docker Hub, the mock has a token
+	// service at a private address, and the node never relays requests for Docker Hub.
+	pullsPrivateFromHub bool
+
 	names      sync.Map // addresses of the registries other than Docker Hub, by host name
 	withoutDNS sync.Map // set of node addresses whose queries the cluster DNS server drops
 }
@@ -236,9 +240,12 @@ const containerdConfig = `version = 3
 [plugins.'io.containerd.cri.v1.images']
   pinned_images = {sandbox = 'docker.io/library/pause:1'}
   registry = {config_path = '/etc/containerd/certs.d'}
+  enforce_local_pull_destination_policy = %[2]t
+[plugins.'io.containerd.transfer.v1.local']
+  enforce_destination_policy = %[2]t
 [plugins.'io.containerd.cri.v1.runtime']
   restrict_oom_score_adj = true # the test may lack CAP_SYS_RESOURCE
-  cni = {bin_dirs = ['%s/../lib/cni']}
+  cni = {bin_dirs = ['%[1]s/../lib/cni']}
 [plugins.'io.containerd.internal.v1.opt']
   path = '/run/opt'
 `
@@ -260,7 +267,7 @@ const containerd17Config = `
 func (c *cluster) containerdFor(t *testing.T, node string) (path, config string) {
 	t.Helper()
 	if node != containerd17Node {
-		return c.path, fmt.Sprintf(containerdConfig, c.tools)
+		return c.path, fmt.Sprintf(containerdConfig, c.tools, !c.pullsPrivateFromHub)
 	}
 
 	path = filepath.Dir(tool(t, "docker-26/containerd")) + ":" + c.tools

@@ -225,7 +225,7 @@ func (l lifecycle) disableFastStart(t *testing.T) {
 
 	config, err := os.ReadFile(n.Dir() + "/etc/containerd/config.toml")
 	must(t, err)
-	if string(config) != fmt.Sprintf(containerdConfig, l.tools) {
+	if string(config) != fmt.Sprintf(containerdConfig, l.tools, !l.pullsPrivateFromHub) {
 		t.Errorf("config.toml after --undo:\n%s\nwant the original contents", config)
 	}
 }

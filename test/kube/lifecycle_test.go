@@ -51,6 +51,7 @@ func TestChartLifecycle(t *testing.T) {
 		Users:   map[string]string{hubUser.Username: hubUser.Password},
 		Private: map[string][]string{"team/private": {hubUser.Username}},
 	})}
+	l.pullsPrivateFromHub = true
 
 	workload := newWorkloads(t)
 	l.public = workload(1, 3<<20, 1<<20)

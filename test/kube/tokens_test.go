@@ -28,7 +28,7 @@ const (
 // address (P7). The second node downloads nothing from the registry (P1).
 func TestChartKeepsPinOfInternalRegistry(t *testing.T) {
 	systemtest.OnlyLong(t, "TestTokenRelayKeepsPins makes the same pull through CRI")
-	l := lifecycle{cluster: newCluster(t, hub.Config{})}
+	l := lifecycle{cluster: newCluster(t, hub.Config{Users: map[string]string{hubUser.Username: hubUser.Password}})}
 	corp := l.startCorpRegistry(t)
 
 	workload := newWorkloads(t)
