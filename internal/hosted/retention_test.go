@@ -582,6 +582,8 @@ func TestRetentionRejectsMisspelledRule(t *testing.T) {
 		{"correct", []hosted.Rule{keep("team/*", "v*"), general}, false},
 		{"version", []hosted.Rule{keep("team/*", "v1.*"), general}, false},
 		{"unused version", []hosted.Rule{keep("team/*", "v2.*"), general}, false}, // resembles v20.0
+		{"unused version format", []hosted.Rule{keep("team/*", "v*.*.*"), general}, false},
+		{"unused short format", []hosted.Rule{keep("team/*", "v?.*.*"), general}, false},
 		{"dot in use", []hosted.Rule{keep("team/*", "nightly.*"), general}, false},
 		{"unused tags", []hosted.Rule{keep("team/*", "hotfix-*"), general}, false},
 		{"unused repositories", []hosted.Rule{keep("other/*", "v*"), general}, false},

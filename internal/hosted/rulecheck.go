@@ -60,8 +60,8 @@ func (r *Registry) checkServersAgree() error {
 		"restart all servers with the same rules and the same release", self, strings.Join(others, ", "))
 }
 
-// regexpWildcard matches ".*", unless it follows a digit as in the glob v1.*.
-var regexpWildcard = regexp.MustCompile(`(\D)\.\*`)
+// regexpWildcard matches ".*", unless it follows a digit or a wildcard, as in the globs v1.* and v*.*.
+var regexpWildcard = regexp.MustCompile(`([^\d*?])\.\*`)
 
 // missedBy returns an image that retention rule i was probably meant to protect from a later rule. Its author may have
 // confused team with team/*, written a regular expression such as v.*, or used the wrong case. missedBy returns "" if
