@@ -6,6 +6,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/pullonce/pullonce/internal/catalog"
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
@@ -80,10 +81,19 @@ func (r *Registry) Referrers(
 	ctx context.Context, repo oci.Repository, d oci.Digest, artifactType string,
 ) ([]Referrer, error) {
 	manifests, err := r.catalog.Referrers(ctx, repo.Path, d, artifactType, false)
-	if err != nil {
-		return nil, err
-	}
+	return referrersOf(manifests), err
+}
 
+// LastKnownReferrersIndex is like ReferrersIndex, but needs no quorum, and may lack the latest changes. The index is
+// empty if no server is reachable.
+func (r *Registry) LastKnownReferrersIndex(
+	ctx context.Context, repo oci.Repository, d oci.Digest, artifactType string,
+) ([]byte, error) {
+	manifests, _ := r.catalog.Referrers(ctx, repo.Path, d, artifactType, true)
+	return IndexOf(referrersOf(manifests))
+}
+
+func referrersOf(manifests []*catalog.Manifest) []Referrer {
 	out := make([]Referrer, 0, len(manifests))
 	for _, m := range manifests {
 		out = append(out, Referrer{
@@ -94,7 +104,7 @@ func (r *Registry) Referrers(
 			Annotations:  m.Annotations,
 		})
 	}
-	return out, nil
+	return out
 }
 
 // ReferrersIndex returns the result of Referrers as an OCI index.

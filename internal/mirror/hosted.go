@@ -23,6 +23,7 @@ type Hosted interface {
 	Holds(ctx context.Context, d oci.Digest) (bool, error)
 	ConfirmLoss(ctx context.Context, d oci.Digest) bool
 	ReferrersIndex(ctx context.Context, repo oci.Repository, d oci.Digest, artifactType string) ([]byte, error)
+	LastKnownReferrersIndex(ctx context.Context, repo oci.Repository, d oci.Digest, artifactType string) ([]byte, error)
 	Tags(ctx context.Context, repo oci.Repository, n int, last string) (tags []string, more bool, err error)
 }
 

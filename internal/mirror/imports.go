@@ -21,13 +21,16 @@ type importBackend struct{ hostedBackend }
 func (importBackend) allow(context.Context, auth.Caller) error { return nil }
 func (importBackend) isPublic(context.Context) bool            { return true }
 
-// referrers returns an empty list if the catalog has no quorum, so that the imported image can still be pulled.
+// referrers returns the last known list if the catalog has no quorum, so that the imported image can still be pulled.
 func (s importBackend) referrers(ctx context.Context) (Page, error) {
 	page, err := s.hostedBackend.referrers(ctx)
-	if errors.Is(err, oci.ErrNoQuorum) {
-		return s.m.noReferrers(), nil
+	if !errors.Is(err, oci.ErrNoQuorum) {
+		return page, err
 	}
-	return page, err
+
+	s.m.metrics.staleResponses.Inc()
+	raw, err := s.m.hosted.LastKnownReferrersIndex(ctx, s.repo, s.ref.Digest, s.last)
+	return Page{Raw: raw, Filtered: true, Stale: true}, err
 }
 
 // exists reports whether the requested content was imported. The signatures and referrers of an imported manifest

@@ -371,3 +371,11 @@ func (f *Hosted) StatBlob(ctx context.Context, repo oci.Repository, d oci.Digest
 	info, err := f.Store.Stat(d)
 	return info.Size, err
 }
+
+// LastKnownReferrersIndex implements pushapi.Registry.
+func (f HostedLists) LastKnownReferrersIndex(
+	ctx context.Context, repo oci.Repository, d oci.Digest, artifactType string,
+) ([]byte, error) {
+	found, _ := f.Referrers(ctx, repo, d, artifactType)
+	return hosted.IndexOf(found)
+}

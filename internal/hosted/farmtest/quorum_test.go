@@ -7,6 +7,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/pullonce/pullonce/internal/imageapi"
 	"github.com/pullonce/pullonce/node"
 	"github.com/pullonce/pullonce/test/images"
 	"github.com/pullonce/pullonce/test/testfarm"
@@ -127,9 +128,9 @@ func checkWithoutQuorum(h testfarm.HostedRepository, m testfarm.Document, big, u
 	}
 }
 
-// Docker abandons a pull if it cannot list an image's referrers, so it gets an empty list, even if no server is
-// reachable. Other clients must get an error, or they would copy the image without its signatures.
-func TestNoQuorumEmptiesReferrersOnlyForDocker(t *testing.T) {
+// Docker abandons a pull if it cannot list an image's referrers, so it gets the last known list, or an empty one if no
+// server is reachable. Other clients must get an error, or they could copy the image without its signatures.
+func TestNoQuorumListsReferrersOnlyForDocker(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		const docker = "docker/29.8.1 go/go1.26 os/linux containerd-client/2.2.0 storage-driver/overlayfs"
 		f := testfarm.Start(t, testfarm.Options{Servers: 3, Agents: 1, Change: func(_ int, c *node.Config) {
@@ -157,12 +158,14 @@ func TestNoQuorumEmptiesReferrersOnlyForDocker(t *testing.T) {
 		}
 
 		servers := f.Servers()
-		for _, lost := range [][]*testfarm.Node{servers[:2], servers[2:]} {
+		time.Sleep(time.Second) // lets every server apply the push
+		for i, lost := range [][]*testfarm.Node{servers[:2], servers[2:]} {
 			f.Kill(lost...)
+			want := []string{signature.Digest.String(), `"manifests":[]`}[i]
 
 			r = h.Want(http.StatusOK, http.MethodGet, path, nil, "Authorization", alice, "User-Agent", docker)
-			if !bytes.Contains(r.Body, []byte(`"manifests":[]`)) || r.Header.Get("Warning") == "" {
-				t.Errorf("referrers without a quorum = %s, headers %v; want none and a warning", r.Body, r.Header)
+			if !bytes.Contains(r.Body, []byte(want)) || r.Header.Get("Warning") == "" {
+				t.Errorf("referrers without a quorum = %s, headers %v; want %s and a warning", r.Body, r.Header, want)
 			}
 			for _, client := range []string{"oras/1.3.0", "regclient/regsync", "containerd/2.2.0", "docker/26.1.5"} {
 				wantUnavailable(h, http.MethodGet, path, nil, "Authorization", alice, "User-Agent", client)
@@ -200,6 +203,26 @@ func TestNoQuorumAllowsPullAfterVoterRestart(t *testing.T) {
 		n.Start()
 		if err := testfarm.HostedAt(t, n, "quorum/app").Pull("1"); err != nil {
 			t.Errorf("pull after a restart without a quorum: %v", err)
+		}
+	})
+}
+
+// Any client gets the last known referrers of an imported image, because an error would make Docker abandon the pull.
+func TestNoQuorumListsReferrersOfImport(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.Start(t, testfarm.Options{Servers: 3})
+		image := testfarm.RandomImage(t, 4007, "amd64")
+		signature, err := images.Signature(t.TempDir(), image)
+		testfarm.NoError(t, err)
+		for name, i := range map[string]*images.Image{"app:1": image, "app:signature": signature} {
+			testfarm.ImportInto(t, f, testfarm.LayoutOf(t, i, "docker.io/team/"+name).Tar(t), imageapi.Import{})
+		}
+
+		time.Sleep(time.Second) // lets every server apply the import
+		f.Kill(f.Nodes[:2]...)
+		r := f.Nodes[2].Request(t.Context(), http.MethodGet, "docker.io/team/app/referrers/"+image.Digest.String())
+		if !bytes.Contains(r.Body, []byte(signature.Digest.String())) || r.Header.Get("Warning") == "" {
+			t.Errorf("referrers without a quorum = %s, headers %v; want the signature and a warning", r.Body, r.Header)
 		}
 	})
 }

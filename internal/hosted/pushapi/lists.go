@@ -143,27 +143,27 @@ func (h *Handler) tags(w http.ResponseWriter, r *http.Request, q wire.Request) e
 // referrers serves the referrers API for a hosted repository. As the OCI distribution specification requires, it
 // responds with an empty index if there are no referrers, even for an unknown digest or repository.
 //
-// Without a quorum, Docker gets an empty index too, because it would abandon the pull after an error. Other clients get
-// the error, because tools that copy images would otherwise drop the signatures and report success.
+// Without a quorum, Docker gets the last known list, because it would abandon the pull after an error. Other clients get
+// the error, because tools that copy images could otherwise drop a signature and report success.
 func (h *Handler) referrers(w http.ResponseWriter, r *http.Request, q wire.Request) error {
 	ctx, cancel := h.withFirstByteTimeout(r)
 	defer cancel()
 
+	var body []byte
 	found, err := h.registry.Referrers(ctx, q.Repo, q.Digest, q.Query.ArtifactType)
 	switch {
+	case err == nil, errors.Is(err, oci.ErrNotFound), errors.Is(err, oci.ErrNameUnknown):
+		body, err = hosted.IndexOf(found)
 	case errors.Is(err, oci.ErrNoQuorum) && wire.IsContainerdDocker(r.UserAgent()):
-		w.Header().Set("Warning", `299 - "the catalog has no quorum; referrers are omitted"`)
-	case err != nil && !errors.Is(err, oci.ErrNotFound) && !errors.Is(err, oci.ErrNameUnknown):
+		w.Header().Set("Warning", `299 - "the catalog has no quorum; referrers may be missing"`)
+		body, err = h.registry.LastKnownReferrersIndex(ctx, q.Repo, q.Digest, q.Query.ArtifactType)
+	}
+	if err != nil {
 		return wire.ContextError(ctx, err)
 	}
 
 	if q.Query.ArtifactType != "" {
 		w.Header().Set("OCI-Filters-Applied", "artifactType")
-	}
-
-	body, err := hosted.IndexOf(found)
-	if err != nil {
-		return err
 	}
 	return wire.WriteJSON(w, oci.MediaTypeOCIIndex, body)
 }

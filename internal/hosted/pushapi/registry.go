@@ -42,4 +42,5 @@ type Lister interface {
 	Repositories(ctx context.Context, n int, last string) (paths []string, more bool, err error)
 	Tags(ctx context.Context, repo oci.Repository, n int, last string) (tags []string, more bool, err error)
 	Referrers(ctx context.Context, repo oci.Repository, d oci.Digest, artifactType string) ([]hosted.Referrer, error)
+	LastKnownReferrersIndex(ctx context.Context, repo oci.Repository, d oci.Digest, artifactType string) ([]byte, error)
 }
