@@ -2219,8 +2219,9 @@ paths:
     post:
       description: Select the content with the images and platforms fields, or set
         hosted or imported to export all images of that kind. The node reports each
-        omission in a Pullonce-Warning response header. To detect a truncated archive,
-        check that the Pullonce-Result trailer is 'complete'.
+        omission in a Pullonce-Warning response header. The Pullonce-Omitted trailer
+        counts the images that were removed or blocked during the export. To detect
+        a truncated archive, check that the Pullonce-Result trailer is 'complete'.
       parameters:
       - in: header
         name: Pullonce-Deadline

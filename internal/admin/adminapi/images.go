@@ -6,11 +6,13 @@ import (
 	"github.com/pullonce/pullonce/internal/rollout/p2pengineapi"
 )
 
-// Headers and trailer of an export response. Messages are quoted with strconv.Quote.
+// Headers and trailers of an export response. Messages are quoted with strconv.Quote.
 const (
 	ImagesHeader  = "Pullonce-Images"
 	WarningHeader = "Pullonce-Warning"
 	ResultTrailer = "Pullonce-Result" // ExportComplete, or the error
+	// OmittedTrailer is the number of images that were removed or blocked during the export. ImagesHeader counts them.
+	OmittedTrailer = "Pullonce-Omitted"
 
 	ExportComplete = "complete"
 )

@@ -67,6 +67,12 @@ func (c *Client) ExportImages(
 		reason, _ := strconv.Unquote(result)
 		return summary, fmt.Errorf("the archive is incomplete: %s", reason)
 	}
+
+	if omitted, _ := strconv.Atoi(res.Trailer.Get(adminapi.OmittedTrailer)); omitted > 0 {
+		summary.Warnings = append(summary.Warnings, fmt.Sprintf(
+			"skipped %d of %d images, which were removed or blocked during the export", omitted, summary.Images))
+		summary.Images -= omitted
+	}
 	return summary, nil
 }
 

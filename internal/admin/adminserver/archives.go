@@ -46,7 +46,7 @@ func (h *Handler) exportImages(w http.ResponseWriter, r *http.Request) error {
 
 	summary := archive.Summary()
 	w.Header().Set("Content-Type", "application/x-tar")
-	w.Header().Set("Trailer", adminapi.ResultTrailer)
+	w.Header().Set("Trailer", adminapi.ResultTrailer+", "+adminapi.OmittedTrailer)
 	w.Header().Set(adminapi.ImagesHeader, strconv.Itoa(summary.Images))
 	for _, warning := range summary.Warnings {
 		w.Header().Add(adminapi.WarningHeader, strconv.QuoteToASCII(adminapi.Truncate(warning)))
@@ -59,6 +59,7 @@ func (h *Handler) exportImages(w http.ResponseWriter, r *http.Request) error {
 	}
 	h.audit(r, audited, err)
 	w.Header().Set(adminapi.ResultTrailer, result)
+	w.Header().Set(adminapi.OmittedTrailer, strconv.Itoa(summary.Images-archive.Summary().Images))
 	return nil
 }
 

@@ -25,6 +25,7 @@ var descriptions = map[string]string{
 
 	"POST /v1/images/export": "Select the content with the images and platforms fields, or set hosted or imported " +
 		"to export all images of that kind. The node reports each omission in a Pullonce-Warning response header. " +
+		"The Pullonce-Omitted trailer counts the images that were removed or blocked during the export. " +
 		"To detect a truncated archive, check that the Pullonce-Result trailer is 'complete'.",
 
 	"POST /v1/images/import": "The response lists the imported images, and its replaced field lists the tags that " +

@@ -1,12 +1,9 @@
 package archive
 
 import (
-	"archive/tar"
 	"context"
-	"encoding/json"
 	"errors"
 	"fmt"
-	"io"
 	"strings"
 
 	"github.com/pullonce/pullonce/internal/hosted"
@@ -30,19 +27,26 @@ type Export struct {
 	// Choose selects the platform manifests and attestations to export from an index. If nil, all are exported.
 	Choose func(index []byte) ([]oci.Digest, error)
 
-	entries  []entry
+	exported []exported
 	named    map[oci.Image]bool
-	files    []file
-	hasFile  map[oci.Digest]bool
+	files    map[oci.Digest]*file
 	warnings []string
 }
 
+// An exported is an image in the archive.
+type exported struct {
+	image    oci.Image
+	source   oci.Repository
+	entry    entry
+	files    []*file // shared with other images
+	isStored bool    // added by AddStored
+}
+
 type file struct {
-	image     oci.Image // the first image that needs the file
-	source    oci.Repository
 	digest    oci.Digest
 	size      int64
 	mediaType string // "" for a blob
+	isWritten bool
 }
 
 // A tree collects the files of one image.
@@ -57,7 +61,7 @@ type tree struct {
 // have a digest. If the referrers cannot be read, Add still adds the image and records a warning for Summary.
 func (x *Export) Add(ctx context.Context, image oci.Image) error {
 	source := x.Images.Source(ctx, image.Repository, image.Digest)
-	subjects, err := x.add(ctx, image, source, x.Choose)
+	subjects, err := x.add(ctx, exported{image: image, source: source}, x.Choose)
 	if err != nil {
 		return fmt.Errorf("export %s: %w", image.ByTag(), err)
 	}
@@ -70,8 +74,8 @@ func (x *Export) Add(ctx context.Context, image oci.Image) error {
 // AddStored adds an image returned by hosted.Registry.Contents. It skips a blocked, incomplete or invalid image with a
 // warning, because one broken image must not prevent a backup.
 func (x *Export) AddStored(ctx context.Context, image oci.Image) error {
-	_, err := x.add(ctx, image, x.Registry.StorageOf(image.Repository), nil)
-	if errors.Is(err, oci.ErrNotFound) || errors.Is(err, oci.ErrManifestInvalid) || errors.Is(err, oci.ErrDenied) {
+	_, err := x.add(ctx, exported{image: image, source: x.Registry.StorageOf(image.Repository), isStored: true}, nil)
+	if isSkippable(err) {
 		x.warn("skipping %s: %v", image, err)
 		return nil
 	}
@@ -81,49 +85,59 @@ func (x *Export) AddStored(ctx context.Context, image oci.Image) error {
 	return nil
 }
 
+// isSkippable reports whether err means that an image is removed, incomplete, invalid or blocked.
+func isSkippable(err error) bool {
+	return errors.Is(err, oci.ErrNotFound) || errors.Is(err, oci.ErrManifestInvalid) || errors.Is(err, oci.ErrDenied)
+}
+
 func (x *Export) warn(format string, args ...any) {
 	if len(x.warnings) < maxWarnings {
 		x.warnings = append(x.warnings, fmt.Sprintf(format, args...))
 	}
 }
 
-// add reads an image from source, adds it to the archive, and returns its manifest digests. On error, the archive is
+// add reads e.image from e.source, adds it to the archive, and returns its manifest digests. On error, the archive is
 // unchanged.
-func (x *Export) add(
-	ctx context.Context, image oci.Image, source oci.Repository, choose func([]byte) ([]oci.Digest, error),
-) ([]oci.Digest, error) {
+func (x *Export) add(ctx context.Context, e exported, choose func([]byte) ([]oci.Digest, error)) ([]oci.Digest, error) {
 	if x.named == nil {
 		x.named = map[oci.Image]bool{}
-		x.hasFile = map[oci.Digest]bool{}
+		x.files = map[oci.Digest]*file{}
 	}
-	if x.named[image] {
+	if x.named[e.image] {
 		return nil, nil
 	}
 
-	t := &tree{source: source, seen: map[oci.Digest]bool{}}
-	if err := x.Images.Allow(ctx, source, image.Digest); err != nil {
+	t, err := x.treeOf(ctx, e.image, e.source, choose)
+	if err != nil {
 		return nil, err
 	}
-	if err := x.walk(ctx, t, image.Digest, choose, 0); err != nil {
-		return nil, err
-	}
-
-	x.named[image] = true
-	x.entries = append(x.entries, t.entry(image))
 
 	var manifests []oci.Digest
 	for _, f := range t.files {
 		if f.mediaType != "" {
 			manifests = append(manifests, f.digest)
 		}
-		if !x.hasFile[f.digest] {
-			x.hasFile[f.digest] = true
-			f.image = image
-			x.files = append(x.files, f)
+		if x.files[f.digest] == nil {
+			x.files[f.digest] = &f
 		}
+		e.files = append(e.files, x.files[f.digest])
 	}
 
+	e.entry = t.entry(e.image)
+	x.named[e.image] = true
+	x.exported = append(x.exported, e)
 	return manifests, nil
+}
+
+// treeOf reads the manifests of an image from source. For choose, see walk.
+func (x *Export) treeOf(
+	ctx context.Context, image oci.Image, source oci.Repository, choose func([]byte) ([]oci.Digest, error),
+) (*tree, error) {
+	if err := x.Images.Allow(ctx, source, image.Digest); err != nil {
+		return nil, err
+	}
+	t := &tree{source: source, seen: map[oci.Digest]bool{}}
+	return t, x.walk(ctx, t, image.Digest, choose, 0)
 }
 
 // entry returns the index.json entry for t, with the given image name.
@@ -163,7 +177,7 @@ func (x *Export) walk(
 	}
 
 	t.seen[d] = true
-	t.files = append(t.files, file{source: t.source, digest: d, size: int64(len(raw)), mediaType: m.MediaType})
+	t.files = append(t.files, file{digest: d, size: int64(len(raw)), mediaType: m.MediaType})
 
 	manifests, blobs := partsOf(m.Manifest)
 	for _, blob := range blobs {
@@ -212,7 +226,7 @@ func (x *Export) addBlob(ctx context.Context, t *tree, blob oci.Descriptor) (err
 	}
 
 	t.seen[blob.Digest] = true
-	t.files = append(t.files, file{source: t.source, digest: blob.Digest, size: size})
+	t.files = append(t.files, file{digest: blob.Digest, size: size})
 	return nil
 }
 
@@ -254,7 +268,7 @@ func (x *Export) wantedIn(
 func (x *Export) addReferrers(ctx context.Context, repo, source oci.Repository, subjects []oci.Digest) error {
 	var gone []error // a referrers list may include deleted manifests
 	var rejection error
-	for before := len(x.entries); len(subjects) > 0; subjects = subjects[1:] {
+	for before := len(x.exported); len(subjects) > 0; subjects = subjects[1:] {
 		listed, err := x.Images.Referrers(ctx, source, subjects[0])
 		if oci.IsRejection(err) {
 			rejection = err
@@ -268,12 +282,12 @@ func (x *Export) addReferrers(ctx context.Context, repo, source oci.Repository, 
 		}
 
 		for _, referrer := range referrers {
-			if len(x.entries)-before+len(gone) >= maxReferrers {
+			if len(x.exported)-before+len(gone) >= maxReferrers {
 				return fmt.Errorf("%w: the image has more than %d referrers", oci.ErrTooLarge, maxReferrers)
 			}
 
 			referrer.Repository = repo
-			manifests, err := x.add(ctx, referrer, source, nil)
+			manifests, err := x.add(ctx, exported{image: referrer, source: source}, nil)
 			if errors.Is(err, oci.ErrNotFound) {
 				gone = append(gone, err)
 			} else if err != nil {
@@ -310,76 +324,7 @@ func (x *Export) withCosignTags(
 	return found, nil
 }
 
-// Summary describes what Write will write.
+// Summary describes what Write will write or, afterwards, what it has written.
 func (x *Export) Summary() imageapi.Exported {
-	return imageapi.Exported{Images: len(x.entries), Warnings: x.warnings}
-}
-
-// Write writes the archive. index.json comes last, so that no tool mistakes the output of a failed Write for a complete
-// archive.
-func (x *Export) Write(ctx context.Context, w io.Writer) error {
-	names, err := json.Marshal(index{
-		SchemaVersion: 2,
-		MediaType:     oci.MediaTypeOCIIndex,
-		Manifests:     append([]entry{}, x.entries...),
-	})
-	if err != nil {
-		return err
-	}
-
-	const otherFiles = 2
-	if len(names) > maxIndexBytes || len(x.files)+otherFiles > maxFiles {
-		return fmt.Errorf("%w: an archive of %d images and %d files would be too large to import; export fewer images",
-			oci.ErrTooLarge, len(x.entries), len(x.files))
-	}
-
-	out := tar.NewWriter(w)
-	if err := writeSmallFile(out, layoutFile, []byte(`{"imageLayoutVersion":"1.0.0"}`)); err != nil {
-		return err
-	}
-
-	for _, f := range x.files {
-		if err := x.writeFile(ctx, out, f); err != nil {
-			return fmt.Errorf("export %s: read %s: %w", f.image, f.digest, err)
-		}
-	}
-
-	if err := writeSmallFile(out, indexFile, names); err != nil {
-		return err
-	}
-	return out.Close()
-}
-
-// writeFile fetches one blob or manifest, and writes it to the tar file.
-func (x *Export) writeFile(ctx context.Context, out *tar.Writer, f file) error {
-	if f.mediaType == "" {
-		if err := out.WriteHeader(fileHeader(blobPath(f.digest), f.size)); err != nil {
-			return err
-		}
-		return x.Images.WriteBlob(ctx, out, f.source, oci.Descriptor{Digest: f.digest, Size: f.size})
-	}
-
-	// Other nodes need a current authorization to fetch private blobs. Authorizations expire after a few minutes, so
-	// renew this one before writing the manifest's blobs.
-	if err := x.Images.Allow(ctx, f.source, f.digest); err != nil {
-		return err
-	}
-
-	_, raw, err := x.Images.Manifest(ctx, f.source, f.digest)
-	if err != nil {
-		return err
-	}
-	return writeSmallFile(out, blobPath(f.digest), raw)
-}
-
-func fileHeader(name string, size int64) *tar.Header {
-	return &tar.Header{Typeflag: tar.TypeReg, Name: name, Size: size, Mode: 0o644}
-}
-
-func writeSmallFile(out *tar.Writer, name string, content []byte) error {
-	if err := out.WriteHeader(fileHeader(name, int64(len(content)))); err != nil {
-		return err
-	}
-	_, err := out.Write(content)
-	return err
+	return imageapi.Exported{Images: len(x.exported), Warnings: x.warnings}
 }
