@@ -38,6 +38,7 @@ func (n *Node) attachRollout() {
 		Warmed:      n.unpacker.Expect,
 		LacksEngine: n.lacksEngine,
 		LacksMirror: n.lacksMirror,
+		IsOpen:      n.policy.IsOpen,
 	}, n.log)
 	n.operator = rollout.NewOperator(n.rollout)
 

@@ -1,6 +1,7 @@
 package rollout
 
 import (
+	"context"
 	"runtime"
 	"time"
 
@@ -93,4 +94,6 @@ type Deps struct {
 	// LacksMirror reports whether this host's engine is known to bypass the node. It is used when p2pengine reports no
 	// engine.
 	LacksMirror func() bool
+	// IsOpen reports whether the farm has no access control, and whether it therefore rejects pushes.
+	IsOpen func(context.Context) (isOpen, isReadOnly bool, _ error)
 }

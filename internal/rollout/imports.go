@@ -65,6 +65,9 @@ func (o *Operator) Import(ctx context.Context, options imageapi.Import, r io.Rea
 			}
 		}
 
+		if err := o.checkAccessControl(ctx, manifests, im.IsPrivate()); err != nil {
+			return err
+		}
 		if err := o.checkImportSpace(ctx, names); err != nil {
 			return err
 		}
@@ -115,6 +118,33 @@ func (o *Operator) repair(ctx context.Context, options imageapi.Import, r io.Rea
 	out.Images = withNames(names[:min(len(names), imageapi.MaxListed)])
 	out.Truncated = len(out.Images) < len(names)
 	return out, nil
+}
+
+// checkAccessControl returns imageapi.ErrRefused if importing hosted images could publish them, because the farm has no
+// users. A farm that allows anonymous pushes accepts them, unless the archive marks them as private.
+func (o *Operator) checkAccessControl(ctx context.Context, images []oci.Image, isPrivate bool) error {
+	i := slices.IndexFunc(images, o.isHostedImage)
+	if i < 0 {
+		return nil
+	}
+
+	isOpen, isReadOnly, err := o.deps.IsOpen(ctx)
+	if err != nil {
+		return err
+	}
+	if isOpen && (isPrivate || isReadOnly) {
+		return fmt.Errorf("%w: any client could pull %s, because this farm has no users: "+
+			"run p2pctl catalog restore or p2pctl user add first", imageapi.ErrRefused, images[i].Repository)
+	}
+	return nil
+}
+
+func (o *Operator) isHostedImage(image oci.Image) bool { return o.deps.Hosted.Hosts(image.Repository) }
+
+// hasAccessControl reports whether the farm restricts access to hosted images. It returns true if in doubt.
+func (o *Operator) hasAccessControl(ctx context.Context) bool {
+	isOpen, _, _ := o.deps.IsOpen(ctx)
+	return !isOpen
 }
 
 // needsPin reports whether an import pins name. Hosted tags and signatures need no pin.
@@ -249,6 +279,7 @@ func (o *Operator) removeImport(ctx context.Context, p *imagePlan, image oci.Ima
 func (o *Operator) Export(ctx context.Context, q imageapi.Export) (*archive.Export, error) {
 	x := &archive.Export{Images: o.deps.Images, Registry: o.deps.Hosted, Resolve: o.current}
 	if q.Hosted || q.Imported {
+		x.HasAccessControl = o.hasAccessControl(ctx)
 		return x, o.exportAll(ctx, x, q)
 	}
 
@@ -257,6 +288,7 @@ func (o *Operator) Export(ctx context.Context, q imageapi.Export) (*archive.Expo
 		return nil, err
 	}
 
+	x.HasAccessControl = slices.ContainsFunc(images, o.isHostedImage) && o.hasAccessControl(ctx)
 	if len(q.Platforms) > 0 {
 		x.Choose = func(index []byte) ([]oci.Digest, error) {
 			chosen, err := choosePlatforms(index, q.Platforms)

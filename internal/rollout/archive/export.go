@@ -26,6 +26,8 @@ type Export struct {
 	Resolve func(ctx context.Context, tag oci.Image) (oci.Image, error)
 	// Choose selects the platform manifests and attestations to export from an index. If nil, all are exported.
 	Choose func(index []byte) ([]oci.Digest, error)
+	// HasAccessControl makes the archive mark its hosted images as private.
+	HasAccessControl bool
 
 	exported []exported
 	named    map[oci.Image]bool
@@ -124,6 +126,9 @@ func (x *Export) add(ctx context.Context, e exported, choose func([]byte) ([]oci
 	}
 
 	e.entry = t.entry(e.image)
+	if x.HasAccessControl && x.Registry.Hosts(e.image.Repository) {
+		e.entry.Annotations.Private = "true"
+	}
 	x.named[e.image] = true
 	x.exported = append(x.exported, e)
 	return manifests, nil

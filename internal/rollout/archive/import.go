@@ -45,6 +45,7 @@ type Import struct {
 	omitted    map[oci.Digest]bool  // see entry.Annotations.Omitted
 	manifests  map[oci.Digest]*manifest
 	references int
+	isPrivate  bool
 
 	// nameless holds the referrers that have no repository name, keyed by subject. Each referrer is imported into the
 	// same repositories as its subject.
@@ -95,6 +96,7 @@ func (im *Import) Run(ctx context.Context, r io.Reader) ([]oci.Image, error) {
 		return nil, err
 	}
 
+	im.isPrivate = slices.ContainsFunc(entries, func(e entry) bool { return e.Annotations.Private != "" })
 	if im.Check != nil {
 		if err := im.Check(im.names, im.order); err != nil {
 			return nil, err
@@ -110,6 +112,9 @@ func (im *Import) Run(ctx context.Context, r io.Reader) ([]oci.Image, error) {
 
 	return im.names, nil
 }
+
+// IsPrivate reports whether the archive has hosted images from a farm with access control. Check may call it.
+func (im *Import) IsPrivate() bool { return im.isPrivate }
 
 // Repair reads the archive from r, and restores the files that the farm's catalog lists. It ignores the names in the
 // archive, and returns the farm's images that the archive contains in full. See hosted.Registry.Repair.

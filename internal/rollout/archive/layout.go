@@ -60,6 +60,8 @@ type entry struct {
 		Name string `json:"io.containerd.image.name,omitempty"`
 		// Omitted is a comma-separated list of the platform manifest digests that the export deliberately skipped.
 		Omitted string `json:"io.github.pullonce.omitted,omitempty"`
+		// Private is "true" for a hosted image from a farm with access control.
+		Private string `json:"io.github.pullonce.private,omitempty"`
 	} `json:"annotations"`
 }
 
