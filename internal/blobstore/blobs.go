@@ -1,6 +1,7 @@
 package blobstore
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"io/fs"
@@ -46,7 +47,7 @@ type blobs struct {
 	hostedBytes   int64                    // total size of hosted blobs
 	oversizeBytes int64                    // total size of non-hosted blobs larger than Config.MaxBytes
 	hardLinked    map[oci.Digest]time.Time // time of ExpectHardLink call; zero if found at startup
-	denied        map[oci.Digest]*entry    // blobs hidden because of a permission error
+	denied        map[oci.Digest]*entry    // blobs hidden because they are inaccessible or quarantined
 
 	pendingMu sync.Mutex
 	pending   map[*entry]struct{} // entries whose last use or metadata is not in the index yet
@@ -55,7 +56,8 @@ type blobs struct {
 // An entry is the in-memory state of a committed blob. A blob that is deleted and stored again gets a new entry.
 type entry struct {
 	digest  oci.Digest
-	lastUse atomic.Int64 // Unix seconds
+	lastUse atomic.Int64         // Unix seconds
+	flaw    atomic.Pointer[flaw] // set before the blob is hidden
 
 	mu       sync.Mutex
 	metadata metadata // copy of the metadata file
@@ -170,7 +172,7 @@ func (b *blobs) HostedChanges() uint64 {
 }
 
 // Open opens a committed blob for reading and updates its last-use time. It returns oci.ErrNotFound if the blob is
-// missing or access to its file is denied. The caller must close the Blob.
+// missing or its file is inaccessible. The caller must close the Blob.
 func (b *blobs) Open(d oci.Digest) (*Blob, error) {
 	e, err := b.find(d)
 	if err != nil {
@@ -178,7 +180,7 @@ func (b *blobs) Open(d oci.Digest) (*Blob, error) {
 	}
 
 	f, err := b.dir.Open(blobPath(d), os.O_RDONLY)
-	if errors.Is(err, fs.ErrPermission) {
+	if isInaccessible(err) {
 		b.hideDenied(e, err)
 		err = oci.ErrNotFound
 	}
@@ -298,13 +300,16 @@ func (b *blobs) install(l *piece.List, sums pieceSums, file string, m metadata) 
 }
 
 // move writes m to the blob's metadata file and renames file to the blob's final path. On success, both changes are
-// durable. On a disk error, both are rolled back.
+// durable. On a disk error, both are rolled back, unless the blob replaces a hidden one, which must keep its files.
 func (b *blobs) move(d oci.Digest, file string, m metadata) error {
 	if err := b.dir.Replace(metadataPath(d), m.marshal(), true); err != nil {
 		return err
 	}
 
 	err := b.dir.Rename(file, blobPath(d))
+	if b.hidden(d) != nil {
+		return cmp.Or(err, b.dir.SyncDir(blobDir(d)))
+	}
 	if err == nil {
 		if err = b.dir.SyncDir(blobDir(d)); err == nil {
 			return nil
@@ -369,8 +374,7 @@ func (b *blobs) removeHosted(d oci.Digest) {
 // a blob without its hosted flag. The in-memory entry is removed even if a disk error occurs. The caller must hold the
 // digest's lock.
 func (b *blobs) remove(d oci.Digest) error {
-	wasHidden := b.hidden(d) != nil
-	if !b.forget(d) && !wasHidden {
+	if !b.forget(d) {
 		return nil
 	}
 	if err := b.dir.Remove(blobPath(d)); err != nil {
@@ -388,10 +392,21 @@ func (b *blobs) removeVersion(e *entry) (bool, error) {
 	return true, b.remove(e.digest)
 }
 
-// forget removes a committed blob from memory and from the index, but leaves its files on disk. It reports whether the
-// blob was found.
+// forget removes a committed or hidden blob from memory and from the index, but leaves its files on disk. It reports
+// whether the blob was found.
 func (b *blobs) forget(d oci.Digest) bool {
+	if !b.unlist(d) {
+		return false
+	}
+	b.index.Delete(blobBucket, d.String())
+	b.index.Delete(listBucket, d.String())
+	return true
+}
+
+// unlist is like forget, but leaves the index unchanged.
+func (b *blobs) unlist(d oci.Digest) bool {
 	b.mu.Lock()
+	wasHidden := b.denied[d] != nil
 	delete(b.denied, d)
 	e := b.entries[d]
 	if e != nil {
@@ -403,11 +418,7 @@ func (b *blobs) forget(d oci.Digest) bool {
 	b.mu.Unlock()
 
 	b.manifests.remove(d)
-	if e != nil {
-		b.index.Delete(blobBucket, d.String())
-		b.index.Delete(listBucket, d.String())
-	}
-	return e != nil
+	return e != nil || wasHidden
 }
 
 // changeMetadata applies change to a committed blob's metadata, and reports whether the blob exists. The caller must

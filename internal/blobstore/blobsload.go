@@ -1,6 +1,7 @@
 package blobstore
 
 import (
+	"errors"
 	"io/fs"
 	"log/slog"
 	"path"
@@ -38,7 +39,7 @@ func (b *blobs) load() error {
 	}
 
 	for d := range indexed {
-		if _, err := b.find(d); err != nil {
+		if !b.has(d) && b.hidden(d) == nil {
 			b.index.Delete(blobBucket, d.String())
 			b.index.Delete(listBucket, d.String())
 		}
@@ -76,7 +77,8 @@ func (b *blobs) loadDir(algorithm, name string, indexed map[oci.Digest]indexedBl
 }
 
 // loadFile registers a committed blob found on disk. The names argument lists the files in the blob's directory. A blob
-// without a valid metadata file is loaded without repository links. A blob with the wrong size is deleted.
+// without a valid metadata file is loaded without repository links. A blob with the wrong size is deleted, or
+// quarantined if it is hosted. A blob whose metadata file is unreadable is hidden, because it may be hosted.
 func (b *blobs) loadFile(d oci.Digest, file fs.DirEntry, names map[string]bool, indexed map[oci.Digest]indexedBlob) {
 	info, err := file.Info()
 	if err != nil {
@@ -94,15 +96,19 @@ func (b *blobs) loadFile(d oci.Digest, file fs.DirEntry, names map[string]bool, 
 		if current := b.stampOf(metadataPath(d)); k.stamp != (stamp{}) && k.stamp == current {
 			e.metadata = k.metadata
 			e.stamp = current
-		} else if raw, err := b.dir.ReadFile(metadataPath(d), maxMetadataBytes); err == nil {
-			if m, err := parseMetadata(raw); err == nil {
-				e.metadata = m
-				e.stamp = current
-				e.stampedAt = time.Now()
-			}
+		} else if err := b.readMetadata(e); err != nil {
+			b.log.Warn("cannot read a stored blob, treating it as missing", slog.String("digest", d.String()),
+				slog.Any("error", err))
+			b.addHidden(e, flaw{lacksMetadata: true})
+			return
 		}
 	}
 
+	if e.metadata.Size != info.Size() && e.metadata.Hosted {
+		b.log.Warn("stored blob is corrupt", slog.String("digest", d.String()), slog.Int64("size", info.Size()))
+		b.addHidden(e, flaw{isCorrupt: true})
+		return
+	}
 	if e.metadata.Size != info.Size() { // a crash cannot cause this: blobs are synced before they are committed
 		b.log.Warn("removed a blob with the wrong size", slog.String("digest", d.String()),
 			slog.Int64("size", info.Size()))
@@ -124,4 +130,23 @@ func (b *blobs) loadFile(d oci.Digest, file fs.DirEntry, names map[string]bool, 
 	if !isIndexed || k.stamp != e.stamp {
 		b.saveToIndex(e)
 	}
+}
+
+// readMetadata sets e's metadata from its file, if that is valid. It returns an error only if the file exists but cannot
+// be read.
+func (b *blobs) readMetadata(e *entry) error {
+	current := b.stampOf(metadataPath(e.digest))
+	raw, err := b.dir.ReadFile(metadataPath(e.digest), maxMetadataBytes)
+	if _, isUnreadable := errors.AsType[*fs.PathError](err); isUnreadable && !errors.Is(err, fs.ErrNotExist) {
+		return err
+	}
+
+	if m, err := parseMetadata(raw); err == nil {
+		e.mu.Lock()
+		defer e.mu.Unlock()
+		e.metadata = m
+		e.stamp = current
+		e.stampedAt = time.Now()
+	}
+	return nil
 }

@@ -53,7 +53,7 @@ type Config struct {
 	// locks held and must not block.
 	OnEvict func(oci.Digest)
 	// OnRetain is called when the store keeps a blob that MayEvict approved for eviction, for example because the blob
-	// has since been pinned. It is also called when a blob becomes readable again after a permission error. It is
+	// has since been pinned. It is also called when an inaccessible or quarantined blob is restored. It is
 	// called with no locks held and must not block.
 	OnRetain func(oci.Digest)
 	// OnCorrupt is called when a corrupt piece is found on disk. The piece argument is the piece number, or -1 if the

@@ -4,15 +4,18 @@ import (
 	"errors"
 	"io/fs"
 	"log/slog"
-	"os"
+	"time"
 
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// hideDenied treats a blob as missing after a permission error, so that it is fetched again. The file may be the only
-// copy, so it stays on disk until a verified copy replaces it.
+// isInaccessible reports whether an error from opening a blob concerns the file, rather than the limits of the process.
+func isInaccessible(err error) bool { return errors.Is(err, fs.ErrPermission) || fileFailed(err) }
+
+// hideDenied treats a blob as missing because its file cannot be opened, so that it is fetched again. The file may be the
+// only copy, so it stays on disk until a verified copy replaces it.
 func (b *blobs) hideDenied(e *entry, cause error) {
-	if !b.hide(e) {
+	if !b.hide(e, flaw{}) {
 		return
 	}
 	b.log.Warn("cannot open a stored blob, treating it as missing", slog.String("digest", e.digest.String()),
@@ -22,20 +25,29 @@ func (b *blobs) hideDenied(e *entry, cause error) {
 	}
 }
 
-// hide moves e to b.denied. It returns false if e has been deleted or replaced.
-func (b *blobs) hide(e *entry) bool {
+// hide moves e to b.denied, but leaves it in the index. It returns false if e has been deleted or replaced.
+func (b *blobs) hide(e *entry, why flaw) bool {
 	defer b.locks.lock(e.digest)()
 	if current, err := b.find(e.digest); err != nil || current != e {
 		return false
 	}
-	b.forget(e.digest)
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	b.denied[e.digest] = e
+	b.unlist(e.digest)
+	b.addHidden(e, why)
 	return true
 }
 
-// retryDenied restores the blobs that hideDenied hid, if their files are readable again.
+// addHidden adds e, which must not be in b.entries, to b.denied.
+func (b *blobs) addHidden(e *entry, why flaw) {
+	why.since = time.Now()
+	e.flaw.Store(&why)
+	b.checker.markUnverified(e)
+
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	b.denied[e.digest] = e
+}
+
+// retryDenied restores the hidden blobs whose files are readable again.
 func (b *blobs) retryDenied() {
 	for _, e := range b.list(b.denied) {
 		if b.unhide(e) && b.cfg.OnRetain != nil {
@@ -44,24 +56,23 @@ func (b *blobs) retryDenied() {
 	}
 }
 
-// unhide restores a hidden blob if its file is readable again, and reports whether it did. If the blob has since been
-// deleted or fetched again, unhide only removes it from b.denied.
+// unhide restores a hidden blob if its files are readable again, and reports whether it did. It forgets a blob whose
+// file has been deleted.
 func (b *blobs) unhide(e *entry) bool {
 	defer b.locks.lock(e.digest)()
-
-	f, err := b.dir.Open(blobPath(e.digest), os.O_RDONLY)
-	deleted := errors.Is(err, fs.ErrNotExist)
-	if err == nil {
-		_ = f.Close()
-	} else if !deleted {
+	if b.hidden(e.digest) != e {
+		return false
+	}
+	if b.isDeleted(e.digest) {
+		b.forget(e.digest)
 		return false
 	}
 
-	b.mu.Lock()
-	delete(b.denied, e.digest)
-	_, replaced := b.entries[e.digest]
-	b.mu.Unlock()
-	if deleted || replaced {
+	why := e.flaw.Load()
+	if why.isCorrupt || isReadError(b.ReadUnverified(e.digest, make([]byte, why.size), why.off)) {
+		return false
+	}
+	if why.lacksMetadata && b.readMetadata(e) != nil {
 		return false
 	}
 
@@ -69,7 +80,7 @@ func (b *blobs) unhide(e *entry) bool {
 	return true
 }
 
-// hidden returns the entry for d if hideDenied has hidden it, or nil otherwise.
+// hidden returns the entry for d if it is hidden, or nil otherwise.
 func (b *blobs) hidden(d oci.Digest) *entry {
 	b.mu.Lock()
 	defer b.mu.Unlock()

@@ -8,6 +8,7 @@
 //	partialreader.go    reading during a download
 //	verify.go, scrub.go integrity checks
 //	checksums.go        the check before each send
+//	quarantine.go       damaged and unreadable hosted blobs
 //	records.go          key-value cache for other packages
 //	hardlinks.go        blobs mounted by p2pengine
 //	deleted.go          manually deleted files
@@ -22,9 +23,9 @@
 // interval, and a Reader compares a checksum before every send. If a piece is corrupt, the blob becomes partial so that
 // only that piece is fetched again.
 //
-// Blobs pushed to the farm are called hosted blobs and are never evicted. If the disk is full, faulty, read-only or
-// hung, the store rejects new blobs with ErrNotStored and Usage reports an alarm. Callers then stream blobs without
-// caching them.
+// Blobs pushed to the farm are called hosted blobs and are never evicted. A corrupt hosted blob is quarantined instead
+// of becoming partial. If the disk is full, faulty, read-only or hung, the store rejects new blobs with ErrNotStored and
+// Usage reports an alarm. Callers then stream blobs without caching them.
 //
 // Callers are responsible for fetching pieces, verifying them on arrival and controlling access. Store, Blob and
 // Partial are safe for concurrent use; Reader, PartialReader, Upload and Follower are not.

@@ -45,7 +45,7 @@ func (s *Store) FlushManifest(d oci.Digest) error {
 // the caller must not modify raw. If no media type was stored, it is detected from the contents.
 //
 // Manifest returns oci.ErrNotFound if the manifest is missing or corrupt, and oci.ErrTooLarge if it exceeds the size
-// limit. A corrupt manifest is deleted.
+// limit. A corrupt manifest is deleted, or quarantined if it is hosted.
 func (s *Store) Manifest(d oci.Digest) (mediaType string, raw []byte, err error) {
 	if m := s.blobs.manifests.get(d); m != nil {
 		s.Touch(d)
@@ -65,10 +65,16 @@ func (s *Store) Manifest(d oci.Digest) (mediaType string, raw []byte, err error)
 	raw = make([]byte, b.Size())
 	// Ignore EOF: a truncated file is caught by the digest check below.
 	if err := s.dir.ReadAt(b.file, raw, 0); err != nil && !errors.Is(err, io.EOF) {
+		s.blobs.checker.markUnverified(b.entry)
 		return "", nil, fmt.Errorf("read manifest %s: %w", d, err)
 	}
 
-	if oci.FromBytes(d.Algorithm(), raw) != d {
+	isCorrupt := oci.FromBytes(d.Algorithm(), raw) != d
+	if isCorrupt && b.entry.snapshot().Hosted {
+		s.quarantine(s.blobs.checker.verificationOf(b.entry), 0, nil)
+		return "", nil, fmt.Errorf("manifest %s: %w", d, oci.ErrNotFound)
+	}
+	if isCorrupt {
 		s.corrupted.Add(1)
 		s.log.Warn("stored manifest is corrupt", slog.String("digest", d.String()))
 		_, err := s.blobs.removeVersion(b.entry)

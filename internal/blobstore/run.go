@@ -78,7 +78,7 @@ func (s *Store) rebuildIndex() error {
 		return err
 	}
 
-	for _, e := range s.blobs.all() {
+	for _, e := range append(s.blobs.all(), s.blobs.list(s.blobs.denied)...) {
 		s.blobs.saveLater(e)
 		e.mu.Lock()
 		l := e.list

@@ -3,7 +3,6 @@ package blobstore
 import (
 	"context"
 	"errors"
-	"io/fs"
 	"log/slog"
 	"os"
 	"sync/atomic"
@@ -53,7 +52,7 @@ func (s *scrubber) run(ctx context.Context) error {
 // scrub verifies all pieces of one blob, and sleeps after each piece to limit the rate.
 func (s *scrubber) scrub(ctx context.Context, e *entry) error {
 	f, err := s.blobs.dir.Open(blobPath(e.digest), os.O_RDONLY)
-	if errors.Is(err, fs.ErrPermission) {
+	if isInaccessible(err) {
 		s.blobs.hideDenied(e, err)
 	}
 	if err != nil { // the blob was probably deleted

@@ -221,7 +221,7 @@ func (s *Store) DeleteCached(d oci.Digest) error {
 	if m, _ := s.metadata(d); m.Hosted {
 		return nil
 	}
-	if e := s.blobs.hidden(d); e != nil && e.snapshot().Hosted {
+	if s.blobs.IsQuarantined(d) {
 		return nil
 	}
 	return s.deleteLocked(d)
@@ -333,10 +333,15 @@ func (s *Store) commitFile(l *piece.List, file string, o Origin) error {
 	return nil
 }
 
-// handleCorruption responds to corruption in piece i of a committed blob by calling demote and then Config.OnCorrupt.
-// cause is the read error, or nil for a hash mismatch. If several readers report the same piece, only the first report
-// has an effect.
+// handleCorruption responds to corruption in piece i of a committed blob by calling demote, or quarantine for a hosted
+// blob, and then Config.OnCorrupt. cause is the read error, or nil for a hash mismatch. If several readers report the
+// same piece, only the first report has an effect.
 func (s *Store) handleCorruption(v *verification, i int, cause error) {
+	if v.entry.snapshot().Hosted {
+		s.quarantine(v, i, cause)
+		return
+	}
+
 	d := v.list.Digest()
 	if !s.demote(v, i) {
 		return

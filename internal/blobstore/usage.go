@@ -13,6 +13,7 @@ type Usage struct {
 	Bytes        int64  // total size of committed blobs
 	Hosted       int    // number of hosted blobs
 	HostedBytes  int64  // total size of hosted blobs; not counted against MaxBytes
+	Quarantined  int    // number of hosted blobs that are damaged or unreadable; not counted above
 	Partials     int    // number of partial blobs, open or closed
 	PartialBytes int64  // total size of the pieces stored for partial blobs
 	Uploads      int    // number of client uploads in progress
@@ -37,6 +38,10 @@ func (s *Store) Usage() Usage {
 	u.HostedBytes = s.blobs.hostedBytes
 	s.blobs.mu.RUnlock()
 
+	s.blobs.EachQuarantined(func(oci.Digest, int64) bool {
+		u.Quarantined++
+		return true
+	})
 	u.Partials, u.PartialBytes = s.partials.total()
 	u.Uploads, u.UploadBytes, _ = s.uploads.Total()
 

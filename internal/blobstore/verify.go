@@ -3,7 +3,6 @@ package blobstore
 import (
 	"context"
 	"errors"
-	"io"
 	"os"
 	"runtime"
 	"sync"
@@ -151,7 +150,7 @@ func (v *verification) has(i int) bool {
 }
 
 // check verifies piece i of f, or waits for a concurrent caller to do so. If it returns an *oci.MismatchError, the blob
-// has been deleted or demoted to a partial blob without that piece.
+// has been deleted, quarantined or demoted to a partial blob without that piece.
 func (v *verification) check(ctx context.Context, f *os.File, i int) error {
 	if v.hasher != nil {
 		return v.checkInOrder(ctx, f, i)
@@ -232,8 +231,8 @@ func (v *verification) hashNext(f *os.File) error {
 // and returns an *oci.MismatchError.
 //
 // Two errors are returned unchanged, because they need not indicate corruption: os.ErrClosed, and an I/O error for a
-// verified piece. The latter may be temporary, and this could be the only copy of a pushed blob. It marks the
-// blob as unverified, so that the piece is discarded if the next read fails too.
+// verified piece. The latter may be temporary. It marks the blob as unverified, so that onCorrupt is called if the next
+// read fails too.
 func (v *verification) read(f *os.File, i int, verify func([]byte) error) error {
 	off, n := v.list.Bounds(i)
 	data, release := v.checker.buffers.get(n)
@@ -250,7 +249,7 @@ func (v *verification) read(f *os.File, i int, verify func([]byte) error) error 
 	if err == nil || errors.Is(err, os.ErrClosed) {
 		return err
 	}
-	if mayBeTemporary := cause != nil && !errors.Is(cause, io.EOF) && v.has(i); mayBeTemporary {
+	if isReadError(cause) && v.has(i) {
 		v.checker.markUnverified(v.entry)
 		return err
 	}

@@ -43,7 +43,7 @@ func OpenCatalogGuard(dir string, dirGuard dirguard.Guard, store *blobstore.Stor
 	g := &CatalogGuard{path: filepath.Join(dir, guardFile), dirGuard: dirGuard, store: store, log: log}
 	raw, _ := os.ReadFile(g.path) // if the file is missing, the owner is unknown
 	g.owner.Store(strings.TrimSpace(string(raw)))
-	if store.Usage().Hosted == 0 {
+	if g.isEmpty() {
 		g.owner.Store(anyCatalog)
 	}
 	return g
@@ -52,7 +52,7 @@ func OpenCatalogGuard(dir string, dirGuard dirguard.Guard, store *blobstore.Stor
 // Check returns an error with recovery instructions if the hosted blobs do not belong to the given catalog.
 func (g *CatalogGuard) Check(current string) error {
 	owner := g.owner.Load()
-	if g.store.Usage().Hosted == 0 || owner == anyCatalog {
+	if g.isEmpty() || owner == anyCatalog {
 		return nil
 	}
 	if owner == current && current != "" {
@@ -116,9 +116,17 @@ func (g *CatalogGuard) update(ctx context.Context, c GuardedCatalog) error {
 
 func (g *CatalogGuard) holdsAll(content catalog.View) bool {
 	all := true
-	g.store.EachHosted(func(d oci.Digest, _ int64) bool {
-		all = content.Holds(d)
+	check := func(d oci.Digest, _ int64) bool {
+		all = all && content.Holds(d)
 		return all
-	})
+	}
+	g.store.EachHosted(check)
+	g.store.EachQuarantined(check)
 	return all
+}
+
+// isEmpty reports whether the server has no hosted blobs, not even ones that are temporarily unreadable.
+func (g *CatalogGuard) isEmpty() bool {
+	u := g.store.Usage()
+	return u.Hosted+u.Quarantined == 0
 }

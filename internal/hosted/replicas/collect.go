@@ -103,11 +103,13 @@ func (r *Replicator) collect(ctx context.Context, dryRun bool, unlinked []oci.Di
 	}
 
 	var all []oci.Digest
-	r.local.store.EachHosted(func(d oci.Digest, size int64) bool {
+	add := func(d oci.Digest, size int64) bool {
 		all = append(all, d)
 		c.sizes[d] = size
 		return true
-	})
+	}
+	r.local.store.EachHosted(add)
+	r.local.store.EachQuarantined(add)
 
 	for digests := range slices.Chunk(all, maxDigests) {
 		if err := c.removeUnlinked(ctx, digests); err != nil {

@@ -2,6 +2,7 @@ package replicas
 
 import (
 	"errors"
+	"os"
 	"testing"
 	"time"
 
@@ -38,6 +39,23 @@ func TestCollectRemovesOnlyOldUnlinkedBlobs(t *testing.T) {
 		if f.holders(linked) != 3 || f.holders(recent) != 3 || f.holders(old) != 0 {
 			t.Errorf("replica counts of the linked, recent and old blobs = %d, %d, %d; want 3, 3, 0",
 				f.holders(linked), f.holders(recent), f.holders(old))
+		}
+	})
+}
+
+func TestCollectRemovesQuarantinedBlob(t *testing.T) {
+	withFarm(t, 1, longCheckInterval, func(t *testing.T, f *farm) {
+		n := f.node("s1")
+		d, _ := n.replicate(100)
+		file := n.overwrite(d, 100)
+		if _, _, err := n.store.Manifest(d); err == nil || !n.store.IsQuarantined(d) {
+			t.Fatalf("reading the damaged blob = %v; want an error and a quarantine", err)
+		}
+
+		time.Sleep(2 * time.Hour)
+		blobs, err := f.collect(false)
+		if _, statErr := os.Stat(file); blobs != 1 || err != nil || statErr == nil {
+			t.Errorf("Collect() = %d, %v, then Stat = %v; want 1 blob and its file removed", blobs, err, statErr)
 		}
 	})
 }

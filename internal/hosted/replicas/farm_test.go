@@ -10,6 +10,7 @@ import (
 	"math/rand/v2"
 	"net"
 	"os"
+	"path/filepath"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -384,4 +385,14 @@ func (n *node) push(count, size int) (d oci.Digest) {
 		n.f.link(d)
 	}
 	return d
+}
+
+// overwrite replaces the content of n's replica of d with size zero bytes, and returns the file's name.
+func (n *node) overwrite(d oci.Digest, size int) string {
+	n.f.t.Helper()
+	file := filepath.Join(n.dir, "blobs", d.Algorithm(), d.Hex()[:2], d.Hex())
+	if err := errors.Join(os.Chmod(file, 0o600), os.WriteFile(file, make([]byte, size), 0o600)); err != nil {
+		n.f.t.Fatal(err)
+	}
+	return file
 }

@@ -141,12 +141,12 @@ func (l *localBlobs) remove(d oci.Digest, t time.Time, dryRun bool) (bool, error
 	if l.started.After(t) || s.lastUse[d].After(t) {
 		return false, nil
 	}
-	info, err := l.store.Stat(d)
-	if err != nil || !info.Hosted {
-		return false, nil //nolint:nilerr // the blob has gone meanwhile
+	info, _ := l.store.Stat(d)
+	if !info.Hosted && !l.store.IsQuarantined(d) { // the blob has gone meanwhile
+		return false, nil
 	}
 
-	staysCached := info.LastUse.After(t) || l.store.IsKept(d)
+	staysCached := info.Hosted && (info.LastUse.After(t) || l.store.IsKept(d))
 	if dryRun {
 		return !staysCached, nil
 	}

@@ -1,0 +1,78 @@
+package blobstore_test
+
+import (
+	"errors"
+	"os"
+	"syscall"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/blobstore"
+	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/test/blobstoretest"
+)
+
+// storeHosted stores a hosted blob of three pieces in a new directory, and closes the store.
+func storeHosted(t *testing.T) (dir string, data []byte, d oci.Digest) {
+	t.Helper()
+	dir = t.TempDir()
+	data = blobstoretest.Data(1, 2*mebi+5)
+	d = blobstoretest.Digest(data)
+	s := openDir(t, dir, nil)
+	if err := errors.Join(s.Put(t.Context(), d, data, pushed), s.Close()); err != nil {
+		t.Fatal(err)
+	}
+	return dir, data, d
+}
+
+func wantHosted(t *testing.T, s *blobstore.Store, data []byte) {
+	t.Helper()
+	d := blobstoretest.Digest(data)
+	if info, err := s.Stat(d); err != nil || !info.Hosted {
+		t.Fatalf("Stat = %+v, %v; want a hosted blob", info, err)
+	}
+	wantBlob(t, s, d, data)
+}
+
+// Errors make a hosted blob appear missing for as long as they last, but do not destroy it (P5, P18).
+func TestQuarantineEndsWithDiskErrors(t *testing.T) {
+	for _, op := range []string{"read", "open"} {
+		synctest.Test(t, func(t *testing.T) {
+			dir, data, d := storeHosted(t)
+			bad := &fault{err: syscall.EIO, ops: op, path: d.Hex()}
+			s := openFaulty(t, bad, func(c *blobstore.Config) { c.Dir = dir })
+			defer runStore(t, s)()
+
+			time.Sleep(time.Minute)
+			if _, err := s.Stat(d); !errors.Is(err, oci.ErrNotFound) {
+				t.Errorf("Stat while %s fails = %v; want ErrNotFound, so that the blob is fetched again", op, err)
+			}
+
+			bad.disabled.Store(true)
+			time.Sleep(time.Minute)
+			wantHosted(t, s, data)
+		})
+	}
+}
+
+// Without its metadata, a hosted blob would count as cached, and could be evicted (P5, P18).
+func TestQuarantineWhileMetadataIsUnreadable(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		dir, data, d := storeHosted(t)
+		file := metadataFile(dir, d)
+		if err := errors.Join(os.Rename(file, file+".saved"), os.Mkdir(file, 0o700)); err != nil {
+			t.Fatal(err)
+		}
+
+		s := openDir(t, dir, func(c *blobstore.Config) { c.MaxBytes = mebi })
+		defer runStore(t, s)()
+		time.Sleep(time.Minute)
+
+		if err := errors.Join(s.DeleteCached(d), os.Remove(file), os.Rename(file+".saved", file)); err != nil {
+			t.Fatal(err)
+		}
+		time.Sleep(time.Minute)
+		wantHosted(t, s, data)
+	})
+}
