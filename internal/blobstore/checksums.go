@@ -2,10 +2,13 @@ package blobstore
 
 import (
 	"context"
+	"errors"
+	"fmt"
 	"os"
 	"sync/atomic"
 
 	"github.com/pullonce/pullonce/internal/blobstore/disk"
+	"github.com/pullonce/pullonce/internal/oci"
 )
 
 const (
@@ -26,10 +29,45 @@ func (s pieceSums) record(i int, parts ...[]byte) { s[i].Store(disk.Checksum(0, 
 // matches reports whether data has the recorded checksum of piece i.
 func (s pieceSums) matches(i int, data []byte) bool { return s[i].Load() == disk.Checksum(0, data) }
 
+// Verify reads all of blob d to find damage, even if the blob was verified recently. It returns oci.ErrNotFound if the
+// blob is missing, or counts as missing now because it is damaged or unreadable.
+func (b *blobs) Verify(ctx context.Context, d oci.Digest) error {
+	err := b.recheckAll(ctx, d)
+	if err != nil && ctx.Err() == nil {
+		err = b.recheckAll(ctx, d) // the first read error only marks a blob as unverified
+	}
+	if err != nil && !b.has(d) {
+		return fmt.Errorf("verify blob %s: %w", d, oci.ErrNotFound)
+	}
+	return err
+}
+
+func (b *blobs) recheckAll(ctx context.Context, d oci.Digest) error {
+	blob, err := b.Open(d)
+	if err != nil {
+		return err
+	}
+	defer func() { _ = blob.Close() }()
+
+	v := b.checker.verificationOf(blob.entry)
+	return v.checkRange(ctx, blob.file, 0, v.list.Count()-1, v.recheck)
+}
+
+// dropIfDamaged makes blob d count as missing if it is damaged, so that a new copy replaces it instead of being
+// discarded. It returns an error if the stored copy could not be checked.
+func (b *blobs) dropIfDamaged(ctx context.Context, d oci.Digest) error {
+	if err := b.Verify(ctx, d); !errors.Is(err, oci.ErrNotFound) {
+		return err
+	}
+	return nil
+}
+
 // recheck is like check, but also reads a verified piece, because it may have been damaged since. It hashes such a
 // piece only if the checksum is unknown or differs.
 func (v *verification) recheck(ctx context.Context, f *os.File, i int) error {
 	switch {
+	case ctx.Err() != nil:
+		return ctx.Err()
 	case v.hasher != nil || !v.has(i):
 		return v.check(ctx, f, i)
 	case v.matchesChecksum(f, i):

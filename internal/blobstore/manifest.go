@@ -123,11 +123,14 @@ func (s *Store) cacheManifest(m *manifest, e *entry) {
 	}
 }
 
-// Put verifies data and stores it as blob d. It is meant for small blobs. If the blob already exists, Put only merges o
+// Put verifies data and stores it as blob d. It is meant for small blobs. If an intact copy exists, Put only merges o
 // into its metadata. It returns an *oci.MismatchError if data does not match d, and ErrNotStored if the write fails.
 func (s *Store) Put(ctx context.Context, d oci.Digest, data []byte, o Origin) error {
 	if err := ctx.Err(); err != nil {
 		return fmt.Errorf("put blob %s: %w", d, err)
+	}
+	if err := s.dir.RunUnlessHung(func() error { return s.dropIfDamaged(ctx, d) }, nil); err != nil {
+		return fmt.Errorf("put blob %s: %w: %w", d, ErrNotStored, err)
 	}
 	return s.put(d, data, o)
 }

@@ -41,6 +41,19 @@ func (r *Reader) Ready(ctx context.Context, off int64) error {
 	return v.check(ctx, r.file, i)
 }
 
+// Recheck checks the pieces that start within the n bytes at off, even if the blob is verified. It returns an
+// *oci.MismatchError if a piece is corrupt.
+func (r *Reader) Recheck(ctx context.Context, off, n int64) error {
+	v := r.verification()
+	size := v.list.PieceSize()
+	for i := (off + size - 1) / size; i*size < off+n; i++ {
+		if err := v.recheck(ctx, r.file, int(i)); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
 func (r *Reader) verification() *verification {
 	return r.blob.blobs.checker.verificationOf(r.blob.entry)
 }
@@ -51,7 +64,7 @@ func (r *Reader) verification() *verification {
 // verified.
 //
 // WriteRange stops before a corrupt piece and returns an *oci.MismatchError. The blob then becomes a partial blob
-// without that piece.
+// without that piece, or is quarantined if it is hosted.
 //
 // If the index has lost the blob's piece list, corruption is detected only at the last piece, so corrupt data may
 // already have been sent. The entire blob is then deleted, because the corrupt piece cannot be identified.

@@ -77,10 +77,15 @@ func (s *Store) openUpload(open func() (*upload.Upload, error)) (*Upload, error)
 func (s *Store) FollowUpload(id string) (*Follower, error) { return s.uploads.Follow(id) }
 
 // Commit stores the upload as blob d and merges o into its metadata. After success, only Close may be called. After an
-// error, the blob is not stored, and a client upload can continue.
+// error, the blob is not stored, and a client upload can continue. The upload replaces a stored copy that is damaged.
 //
 // Commit returns an *oci.MismatchError if the data does not match d, oci.ErrTooLarge if the blob has too many pieces,
 // and ErrNotStored if the write fails.
 func (u *Upload) Commit(ctx context.Context, d oci.Digest, o Origin) error {
+	if m, isStored := u.store.blobs.metadata(d); isStored && m.Size == u.Offset() {
+		if err := u.store.dropIfDamaged(ctx, d); err != nil {
+			return err
+		}
+	}
 	return u.Upload.Commit(ctx, d, func(l *piece.List, file string) error { return u.store.commitFile(l, file, o) })
 }

@@ -44,8 +44,8 @@ func (r *Registry) checkNotLost(ctx context.Context, image oci.Image) error {
 	}
 
 	for _, d := range storedContent(v, image.Repository.Path, image.Digest) {
-		// The content may have been restored since the last check, which Replicate would confirm.
-		if r.replicas.IsLost(d) && r.replicas.Replicate(ctx, d, "") != nil {
+		// The content may have been restored since the last check, which Confirm would confirm.
+		if r.replicas.IsLost(d) && r.replicas.Confirm(ctx, d) != nil {
 			return lostError(image, d)
 		}
 	}

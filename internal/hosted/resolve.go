@@ -83,6 +83,16 @@ func (r *Registry) ConfirmLoss(ctx context.Context, d oci.Digest) bool {
 	return r.replicas.ConfirmLoss(ctx, d)
 }
 
+// CheckBlob returns oci.ErrNotFound if repo lists blob d, but no live server has an intact copy, so that a client
+// uploads it again. It may read the blob for a few seconds, and must be called on a server.
+func (r *Registry) CheckBlob(ctx context.Context, repo oci.Repository, d oci.Digest) error {
+	_, isListed, _ := r.catalog.RepoLink(ctx, repo.Path, d, true)
+	if isListed && !r.replicas.HasCopy(ctx, d) {
+		return fmt.Errorf("blob %s in %s has no intact replica: %w", d, repo, oci.ErrNotFound)
+	}
+	return nil
+}
+
 // StatBlob returns the size of blob d in bytes.
 //
 // A client that is pushing an image skips the upload if StatBlob succeeds, so the blob must survive until the manifest
@@ -100,7 +110,7 @@ func (r *Registry) StatBlob(ctx context.Context, repo oci.Repository, d oci.Dige
 		return repoLink.Size, nil
 	}
 
-	if err := r.replicas.Replicate(ctx, d, ""); err != nil {
+	if err := r.replicas.Confirm(ctx, d); err != nil {
 		return 0, fmt.Errorf("blob %s in %s has too few replicas left: %w", d, repo, oci.ErrNotFound)
 	}
 	if !mayBeCollected {

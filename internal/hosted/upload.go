@@ -170,8 +170,8 @@ func (r *Registry) addRepoLink(ctx context.Context, repo oci.Repository, d oci.D
 }
 
 // Mount links blob d from another repository into repo, so that the client need not upload it. It returns false and no
-// error if the source repository is not hosted or lacks the blob, or if too few replicas remain. The client must then
-// upload the blob.
+// error if the source repository is not hosted or lacks the blob, or if too few intact replicas remain. The client
+// must then upload the blob.
 //
 // If from is the zero value, the blob may come from any hosted repository, but it must be on this node's disk.
 func (r *Registry) Mount(ctx context.Context, repo, from oci.Repository, d oci.Digest) (bool, error) {
@@ -186,7 +186,8 @@ func (r *Registry) Mount(ctx context.Context, repo, from oci.Repository, d oci.D
 	if err != nil || !found {
 		return false, err
 	}
-	if r.replicas.Replicate(ctx, d, "") != nil { // also protects d from garbage collection until it is linked
+	// Confirm also protects d from garbage collection until it is linked.
+	if !r.replicas.HasCopy(ctx, d) || r.replicas.Confirm(ctx, d) != nil {
 		return false, nil
 	}
 

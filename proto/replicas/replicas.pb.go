@@ -351,6 +351,102 @@ func (x *FetchRequest) GetDigest() string {
 	return ""
 }
 
+type VerifyRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Digest        string                 `protobuf:"bytes,1,opt,name=digest,proto3" json:"digest,omitempty"`
+	Spot          bool                   `protobuf:"varint,2,opt,name=spot,proto3" json:"spot,omitempty"` // the server may cut the check short, and then reports a stored copy as intact
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *VerifyRequest) Reset() {
+	*x = VerifyRequest{}
+	mi := &file_proto_replicas_replicas_proto_msgTypes[7]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *VerifyRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*VerifyRequest) ProtoMessage() {}
+
+func (x *VerifyRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_proto_replicas_replicas_proto_msgTypes[7]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use VerifyRequest.ProtoReflect.Descriptor instead.
+func (*VerifyRequest) Descriptor() ([]byte, []int) {
+	return file_proto_replicas_replicas_proto_rawDescGZIP(), []int{7}
+}
+
+func (x *VerifyRequest) GetDigest() string {
+	if x != nil {
+		return x.Digest
+	}
+	return ""
+}
+
+func (x *VerifyRequest) GetSpot() bool {
+	if x != nil {
+		return x.Spot
+	}
+	return false
+}
+
+type VerifyReply struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Intact        bool                   `protobuf:"varint,1,opt,name=intact,proto3" json:"intact,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *VerifyReply) Reset() {
+	*x = VerifyReply{}
+	mi := &file_proto_replicas_replicas_proto_msgTypes[8]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *VerifyReply) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*VerifyReply) ProtoMessage() {}
+
+func (x *VerifyReply) ProtoReflect() protoreflect.Message {
+	mi := &file_proto_replicas_replicas_proto_msgTypes[8]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use VerifyReply.ProtoReflect.Descriptor instead.
+func (*VerifyReply) Descriptor() ([]byte, []int) {
+	return file_proto_replicas_replicas_proto_rawDescGZIP(), []int{8}
+}
+
+func (x *VerifyReply) GetIntact() bool {
+	if x != nil {
+		return x.Intact
+	}
+	return false
+}
+
 type CollectRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	DryRun        bool                   `protobuf:"varint,1,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
@@ -361,7 +457,7 @@ type CollectRequest struct {
 
 func (x *CollectRequest) Reset() {
 	*x = CollectRequest{}
-	mi := &file_proto_replicas_replicas_proto_msgTypes[7]
+	mi := &file_proto_replicas_replicas_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -373,7 +469,7 @@ func (x *CollectRequest) String() string {
 func (*CollectRequest) ProtoMessage() {}
 
 func (x *CollectRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_replicas_replicas_proto_msgTypes[7]
+	mi := &file_proto_replicas_replicas_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -386,7 +482,7 @@ func (x *CollectRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CollectRequest.ProtoReflect.Descriptor instead.
 func (*CollectRequest) Descriptor() ([]byte, []int) {
-	return file_proto_replicas_replicas_proto_rawDescGZIP(), []int{7}
+	return file_proto_replicas_replicas_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *CollectRequest) GetDryRun() bool {
@@ -415,7 +511,7 @@ type CollectReply struct {
 
 func (x *CollectReply) Reset() {
 	*x = CollectReply{}
-	mi := &file_proto_replicas_replicas_proto_msgTypes[8]
+	mi := &file_proto_replicas_replicas_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -427,7 +523,7 @@ func (x *CollectReply) String() string {
 func (*CollectReply) ProtoMessage() {}
 
 func (x *CollectReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_replicas_replicas_proto_msgTypes[8]
+	mi := &file_proto_replicas_replicas_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -440,7 +536,7 @@ func (x *CollectReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CollectReply.ProtoReflect.Descriptor instead.
 func (*CollectReply) Descriptor() ([]byte, []int) {
-	return file_proto_replicas_replicas_proto_rawDescGZIP(), []int{8}
+	return file_proto_replicas_replicas_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *CollectReply) GetBlobs() int64 {
@@ -480,7 +576,7 @@ type ConfirmLossRequest struct {
 
 func (x *ConfirmLossRequest) Reset() {
 	*x = ConfirmLossRequest{}
-	mi := &file_proto_replicas_replicas_proto_msgTypes[9]
+	mi := &file_proto_replicas_replicas_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -492,7 +588,7 @@ func (x *ConfirmLossRequest) String() string {
 func (*ConfirmLossRequest) ProtoMessage() {}
 
 func (x *ConfirmLossRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_replicas_replicas_proto_msgTypes[9]
+	mi := &file_proto_replicas_replicas_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -505,7 +601,7 @@ func (x *ConfirmLossRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConfirmLossRequest.ProtoReflect.Descriptor instead.
 func (*ConfirmLossRequest) Descriptor() ([]byte, []int) {
-	return file_proto_replicas_replicas_proto_rawDescGZIP(), []int{9}
+	return file_proto_replicas_replicas_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *ConfirmLossRequest) GetDigest() string {
@@ -524,7 +620,7 @@ type ConfirmLossReply struct {
 
 func (x *ConfirmLossReply) Reset() {
 	*x = ConfirmLossReply{}
-	mi := &file_proto_replicas_replicas_proto_msgTypes[10]
+	mi := &file_proto_replicas_replicas_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -536,7 +632,7 @@ func (x *ConfirmLossReply) String() string {
 func (*ConfirmLossReply) ProtoMessage() {}
 
 func (x *ConfirmLossReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_replicas_replicas_proto_msgTypes[10]
+	mi := &file_proto_replicas_replicas_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -549,7 +645,7 @@ func (x *ConfirmLossReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConfirmLossReply.ProtoReflect.Descriptor instead.
 func (*ConfirmLossReply) Descriptor() ([]byte, []int) {
-	return file_proto_replicas_replicas_proto_rawDescGZIP(), []int{10}
+	return file_proto_replicas_replicas_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *ConfirmLossReply) GetLost() bool {
@@ -571,7 +667,7 @@ type Part_Head struct {
 
 func (x *Part_Head) Reset() {
 	*x = Part_Head{}
-	mi := &file_proto_replicas_replicas_proto_msgTypes[11]
+	mi := &file_proto_replicas_replicas_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -583,7 +679,7 @@ func (x *Part_Head) String() string {
 func (*Part_Head) ProtoMessage() {}
 
 func (x *Part_Head) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_replicas_replicas_proto_msgTypes[11]
+	mi := &file_proto_replicas_replicas_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -654,7 +750,12 @@ const file_proto_replicas_replicas_proto_rawDesc = "" +
 	"\n" +
 	"StoreReply\"&\n" +
 	"\fFetchRequest\x12\x16\n" +
-	"\x06digest\x18\x01 \x01(\tR\x06digest\"E\n" +
+	"\x06digest\x18\x01 \x01(\tR\x06digest\";\n" +
+	"\rVerifyRequest\x12\x16\n" +
+	"\x06digest\x18\x01 \x01(\tR\x06digest\x12\x12\n" +
+	"\x04spot\x18\x02 \x01(\bR\x04spot\"%\n" +
+	"\vVerifyReply\x12\x16\n" +
+	"\x06intact\x18\x01 \x01(\bR\x06intact\"E\n" +
 	"\x0eCollectRequest\x12\x17\n" +
 	"\adry_run\x18\x01 \x01(\bR\x06dryRun\x12\x1a\n" +
 	"\bunlinked\x18\x02 \x03(\tR\bunlinked\"d\n" +
@@ -666,12 +767,13 @@ const file_proto_replicas_replicas_proto_rawDesc = "" +
 	"\x12ConfirmLossRequest\x12\x16\n" +
 	"\x06digest\x18\x01 \x01(\tR\x06digest\"&\n" +
 	"\x10ConfirmLossReply\x12\x12\n" +
-	"\x04lost\x18\x01 \x01(\bR\x04lost2\xca\x03\n" +
+	"\x04lost\x18\x01 \x01(\bR\x04lost2\x96\x04\n" +
 	"\bReplicas\x12F\n" +
 	"\x04List\x12\x1e.pullonce.replicas.ListRequest\x1a\x1c.pullonce.replicas.ListReply0\x01\x12D\n" +
 	"\x04Keep\x12\x1e.pullonce.replicas.KeepRequest\x1a\x1c.pullonce.replicas.KeepReply\x12A\n" +
 	"\x05Store\x12\x17.pullonce.replicas.Part\x1a\x1d.pullonce.replicas.StoreReply(\x01\x12C\n" +
-	"\x05Fetch\x12\x1f.pullonce.replicas.FetchRequest\x1a\x17.pullonce.replicas.Part0\x01\x12M\n" +
+	"\x05Fetch\x12\x1f.pullonce.replicas.FetchRequest\x1a\x17.pullonce.replicas.Part0\x01\x12J\n" +
+	"\x06Verify\x12 .pullonce.replicas.VerifyRequest\x1a\x1e.pullonce.replicas.VerifyReply\x12M\n" +
 	"\aCollect\x12!.pullonce.replicas.CollectRequest\x1a\x1f.pullonce.replicas.CollectReply\x12Y\n" +
 	"\vConfirmLoss\x12%.pullonce.replicas.ConfirmLossRequest\x1a#.pullonce.replicas.ConfirmLossReplyB8Z6github.com/pullonce/pullonce/proto/replicas;replicaspbb\x06proto3"
 
@@ -687,7 +789,7 @@ func file_proto_replicas_replicas_proto_rawDescGZIP() []byte {
 	return file_proto_replicas_replicas_proto_rawDescData
 }
 
-var file_proto_replicas_replicas_proto_msgTypes = make([]protoimpl.MessageInfo, 12)
+var file_proto_replicas_replicas_proto_msgTypes = make([]protoimpl.MessageInfo, 14)
 var file_proto_replicas_replicas_proto_goTypes = []any{
 	(*ListRequest)(nil),        // 0: pullonce.replicas.ListRequest
 	(*ListReply)(nil),          // 1: pullonce.replicas.ListReply
@@ -696,28 +798,32 @@ var file_proto_replicas_replicas_proto_goTypes = []any{
 	(*Part)(nil),               // 4: pullonce.replicas.Part
 	(*StoreReply)(nil),         // 5: pullonce.replicas.StoreReply
 	(*FetchRequest)(nil),       // 6: pullonce.replicas.FetchRequest
-	(*CollectRequest)(nil),     // 7: pullonce.replicas.CollectRequest
-	(*CollectReply)(nil),       // 8: pullonce.replicas.CollectReply
-	(*ConfirmLossRequest)(nil), // 9: pullonce.replicas.ConfirmLossRequest
-	(*ConfirmLossReply)(nil),   // 10: pullonce.replicas.ConfirmLossReply
-	(*Part_Head)(nil),          // 11: pullonce.replicas.Part.Head
+	(*VerifyRequest)(nil),      // 7: pullonce.replicas.VerifyRequest
+	(*VerifyReply)(nil),        // 8: pullonce.replicas.VerifyReply
+	(*CollectRequest)(nil),     // 9: pullonce.replicas.CollectRequest
+	(*CollectReply)(nil),       // 10: pullonce.replicas.CollectReply
+	(*ConfirmLossRequest)(nil), // 11: pullonce.replicas.ConfirmLossRequest
+	(*ConfirmLossReply)(nil),   // 12: pullonce.replicas.ConfirmLossReply
+	(*Part_Head)(nil),          // 13: pullonce.replicas.Part.Head
 }
 var file_proto_replicas_replicas_proto_depIdxs = []int32{
-	11, // 0: pullonce.replicas.Part.head:type_name -> pullonce.replicas.Part.Head
+	13, // 0: pullonce.replicas.Part.head:type_name -> pullonce.replicas.Part.Head
 	0,  // 1: pullonce.replicas.Replicas.List:input_type -> pullonce.replicas.ListRequest
 	2,  // 2: pullonce.replicas.Replicas.Keep:input_type -> pullonce.replicas.KeepRequest
 	4,  // 3: pullonce.replicas.Replicas.Store:input_type -> pullonce.replicas.Part
 	6,  // 4: pullonce.replicas.Replicas.Fetch:input_type -> pullonce.replicas.FetchRequest
-	7,  // 5: pullonce.replicas.Replicas.Collect:input_type -> pullonce.replicas.CollectRequest
-	9,  // 6: pullonce.replicas.Replicas.ConfirmLoss:input_type -> pullonce.replicas.ConfirmLossRequest
-	1,  // 7: pullonce.replicas.Replicas.List:output_type -> pullonce.replicas.ListReply
-	3,  // 8: pullonce.replicas.Replicas.Keep:output_type -> pullonce.replicas.KeepReply
-	5,  // 9: pullonce.replicas.Replicas.Store:output_type -> pullonce.replicas.StoreReply
-	4,  // 10: pullonce.replicas.Replicas.Fetch:output_type -> pullonce.replicas.Part
-	8,  // 11: pullonce.replicas.Replicas.Collect:output_type -> pullonce.replicas.CollectReply
-	10, // 12: pullonce.replicas.Replicas.ConfirmLoss:output_type -> pullonce.replicas.ConfirmLossReply
-	7,  // [7:13] is the sub-list for method output_type
-	1,  // [1:7] is the sub-list for method input_type
+	7,  // 5: pullonce.replicas.Replicas.Verify:input_type -> pullonce.replicas.VerifyRequest
+	9,  // 6: pullonce.replicas.Replicas.Collect:input_type -> pullonce.replicas.CollectRequest
+	11, // 7: pullonce.replicas.Replicas.ConfirmLoss:input_type -> pullonce.replicas.ConfirmLossRequest
+	1,  // 8: pullonce.replicas.Replicas.List:output_type -> pullonce.replicas.ListReply
+	3,  // 9: pullonce.replicas.Replicas.Keep:output_type -> pullonce.replicas.KeepReply
+	5,  // 10: pullonce.replicas.Replicas.Store:output_type -> pullonce.replicas.StoreReply
+	4,  // 11: pullonce.replicas.Replicas.Fetch:output_type -> pullonce.replicas.Part
+	8,  // 12: pullonce.replicas.Replicas.Verify:output_type -> pullonce.replicas.VerifyReply
+	10, // 13: pullonce.replicas.Replicas.Collect:output_type -> pullonce.replicas.CollectReply
+	12, // 14: pullonce.replicas.Replicas.ConfirmLoss:output_type -> pullonce.replicas.ConfirmLossReply
+	8,  // [8:15] is the sub-list for method output_type
+	1,  // [1:8] is the sub-list for method input_type
 	1,  // [1:1] is the sub-list for extension type_name
 	1,  // [1:1] is the sub-list for extension extendee
 	0,  // [0:1] is the sub-list for field type_name
@@ -734,7 +840,7 @@ func file_proto_replicas_replicas_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_proto_replicas_replicas_proto_rawDesc), len(file_proto_replicas_replicas_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   12,
+			NumMessages:   14,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

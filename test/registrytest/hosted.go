@@ -379,3 +379,6 @@ func (f HostedLists) LastKnownReferrersIndex(
 	found, _ := f.Referrers(ctx, repo, d, artifactType)
 	return hosted.IndexOf(found)
 }
+
+// CheckBlob implements pushapi.Registry.
+func (*Hosted) CheckBlob(context.Context, oci.Repository, oci.Digest) error { return nil }

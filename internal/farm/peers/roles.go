@@ -72,6 +72,7 @@ var rules = map[string]Rule{
 	"/pullonce.replicas.Replicas/Keep":    serverToServer,
 	"/pullonce.replicas.Replicas/Store":   serverToServer,
 	"/pullonce.replicas.Replicas/Fetch":   serverToServer,
+	"/pullonce.replicas.Replicas/Verify":  serverToServer,
 	"/pullonce.replicas.Replicas/Collect": serverToServer,
 
 	"/pullonce.replicas.Replicas/ConfirmLoss": anyToServer,

@@ -65,6 +65,11 @@ func (h *Handler) Read(w http.ResponseWriter, r *http.Request, q wire.Request) (
 		return h.relayRead(w, r, q)
 	case q.Kind == wire.KindUpload:
 		return true, h.uploadStatus(w, r, q)
+	case q.IsPartOfPush(r.Method): // the mirror responds unless the blob is damaged
+		ctx, cancel := h.withFirstByteTimeout(r)
+		defer cancel()
+		err := h.registry.CheckBlob(ctx, q.Repo, q.Digest)
+		return err != nil, err
 	case q.Kind == wire.KindTags:
 		return true, h.tags(w, r, q)
 	case q.Kind == wire.KindReferrers:

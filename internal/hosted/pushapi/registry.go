@@ -25,6 +25,8 @@ type Uploader interface {
 	// Mount links blob d from another repository into repo and reports whether it succeeded. If from is the zero value,
 	// the blob may come from any repository. The Handler allows this only if the client can read all repositories.
 	Mount(ctx context.Context, repo, from oci.Repository, d oci.Digest) (bool, error)
+	// CheckBlob returns oci.ErrNotFound if a client must upload blob d although repo lists it.
+	CheckBlob(ctx context.Context, repo oci.Repository, d oci.Digest) error
 }
 
 // A Writer modifies repository content.

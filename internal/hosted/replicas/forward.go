@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/pullonce/pullonce/internal/blobstore"
+	"github.com/pullonce/pullonce/internal/support/lru"
 	replicaspb "github.com/pullonce/pullonce/proto/replicas"
 )
 
@@ -33,7 +34,9 @@ func (r *Replicator) Forward(ctx context.Context, upload string) {
 	r.uploads.start(ctx, upload, others, func(ctx context.Context, to *server) {
 		if err := r.forwardTo(ctx, to, upload); err != nil {
 			r.log.Debug("cannot forward an upload", slog.String("peer", to.ID), slog.Any("error", err))
+			return
 		}
+		r.uploads.stored.Set(forwardedTo{upload, to.ID}, struct{}{})
 	})
 }
 
@@ -60,10 +63,20 @@ func (s uploadSource) Read(ctx context.Context, buf []byte) (int, error) {
 // forwardedUploads tracks the uploads being streamed to other servers.
 type forwardedUploads struct {
 	running sync.WaitGroup
+	stored  *lru.Cache[forwardedTo, struct{}] // recent transfers that succeeded
 
 	mu     sync.Mutex
 	closed bool
 	byID   map[string]*forwardedUpload
+}
+
+type forwardedTo struct{ upload, server string }
+
+func newForwardedUploads() *forwardedUploads {
+	return &forwardedUploads{
+		stored: lru.New[forwardedTo, struct{}](1024, time.Minute),
+		byID:   make(map[string]*forwardedUpload),
+	}
 }
 
 type forwardedUpload struct {
@@ -107,19 +120,21 @@ func (u *forwardedUploads) start(
 	})
 }
 
-// wait blocks until the given upload is no longer being forwarded to the given server, or ctx is done.
-func (u *forwardedUploads) wait(ctx context.Context, id, server string) {
+// wait blocks until the given upload is no longer being forwarded to the given server, or ctx is done. It reports
+// whether the server has just stored the upload.
+func (u *forwardedUploads) wait(ctx context.Context, id, server string) (isStored bool) {
 	u.mu.Lock()
 	upload := u.byID[id]
 	u.mu.Unlock()
-	if upload == nil || upload.done[server] == nil {
-		return
+	if upload != nil && upload.done[server] != nil {
+		select {
+		case <-upload.done[server]:
+		case <-ctx.Done():
+		}
 	}
 
-	select {
-	case <-upload.done[server]:
-	case <-ctx.Done():
-	}
+	_, isStored = u.stored.Get(forwardedTo{id, server})
+	return isStored
 }
 
 // close cancels all transfers and waits for them to exit. Subsequent calls to start do nothing.

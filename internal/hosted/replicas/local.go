@@ -8,6 +8,8 @@ import (
 	"sync/atomic"
 	"time"
 
+	"golang.org/x/time/rate"
+
 	"github.com/pullonce/pullonce/internal/blobstore"
 	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/internal/support/iolock"
@@ -21,6 +23,8 @@ type localBlobs struct {
 	grace   time.Duration
 	changed func(oci.Digest)
 	started time.Time // uses before this time were not recorded
+
+	spotChecks *rate.Limiter // bytes
 
 	firstVersion uint64 // random, so that inventory versions are not reused after a restart
 	cached       atomic.Pointer[inventory]
@@ -43,6 +47,7 @@ func newLocalBlobs(store *blobstore.Store, grace time.Duration, changed func(oci
 		grace:        grace,
 		changed:      changed,
 		started:      time.Now(),
+		spotChecks:   newSpotCheckLimiter(),
 		firstVersion: rand.Uint64()>>1 + 1,
 	}
 	for i := range l.stripes {

@@ -144,10 +144,10 @@ func (p *peers) keepOne(ctx context.Context, on member.Member, d oci.Digest) err
 	})
 }
 
-// send copies the local blob d to another server.
-func (p *peers) send(ctx context.Context, to member.Member, d oci.Digest, local *localBlobs) error {
+// send copies the local blob d to another server. For isFresh, see blobSource.
+func (p *peers) send(ctx context.Context, to member.Member, d oci.Digest, isFresh bool, local *localBlobs) error {
 	return p.retryAfterRestart(ctx, to, func() error {
-		return local.read(d, func(head *replicaspb.Part_Head, from source) error {
+		return local.read(d, isFresh, func(head *replicaspb.Part_Head, from source) error {
 			if head.GetSize() > partBytes { // small blobs, such as manifests, skip the queue
 				select {
 				case p.sending <- struct{}{}:

@@ -120,10 +120,13 @@ func (r *Replicator) fetchAll(ctx context.Context, p *plan) (int, error) {
 	return int(fetched.Load()), err
 }
 
-// fetch downloads a blob from one of t.servers. If the blob is already cached locally, fetch marks it as hosted
+// fetch downloads a blob from one of t.servers. If an intact copy is cached locally, fetch marks it as hosted
 // instead.
 func (r *Replicator) fetch(ctx context.Context, t task) error {
-	err := r.local.keep(t.digest)
+	err := r.local.store.Verify(ctx, t.digest)
+	if err == nil {
+		err = r.local.keep(t.digest)
+	}
 	if err == nil {
 		return nil
 	}
@@ -226,7 +229,7 @@ func (r *Replicator) HandOver(ctx context.Context) error {
 		}
 
 		g.Go(func() error {
-			err := r.replicateTo(ctx, d, "", rank(blob, others), r.cfg.MinCopies)
+			err := r.replicateTo(ctx, delivery{digest: d}, rank(blob, others), r.cfg.MinCopies)
 			if err != nil {
 				left.Add(1)
 			}

@@ -217,8 +217,34 @@ func TestRepairReplacesCorruptReplica(t *testing.T) {
 		}
 
 		time.Sleep(settleTime)
-		if err := errors.Join(f.node("s3").store.Delete(d), bad.peers.send(t.Context(), to, d, bad.local)); err != nil {
+		if err := errors.Join(f.node("s3").store.Delete(d), bad.peers.send(t.Context(), to, d, false, bad.local)); err != nil {
 			t.Errorf("sending the repaired replica: %v", err)
+		}
+	})
+}
+
+// A server finds damage that is newer than its last verification when it sends the replica. Otherwise, it would keep
+// offering its damaged copy, which would also count as a replica.
+func TestSendingFindsNewDamage(t *testing.T) {
+	withFarm(t, 3, nil, func(t *testing.T, f *farm) {
+		d := f.node("s1").push(1, 2*partBytes)
+
+		bad := f.node("s2")
+		bad.overwrite(d, 2*partBytes)
+
+		reader := f.start("reader", t.TempDir())
+		from := member.Member{ID: "s2", PeerAddr: "s2"}
+		fetch := func() error {
+			_, err := reader.peers.fetch(t.Context(), from, d, reader.local, bad.limiter)
+			return err
+		}
+		if fetch() == nil {
+			t.Fatal("fetch(damaged replica) succeeded; want an error")
+		}
+
+		time.Sleep(settleTime)
+		if err := fetch(); err != nil {
+			t.Errorf("fetch after the repair = %v; want nil", err)
 		}
 	})
 }

@@ -27,13 +27,33 @@ var ErrTooFew = errors.New("too few servers have a replica of the content")
 // collection during the push.
 func (r *Replicator) MarkUsed(d oci.Digest) { r.local.markUsed(d) }
 
-// Replicate copies blob d to its assigned servers, substituting other servers for any that fail. It returns ErrTooFew
-// unless Config.MinCopies servers (or all servers, in a smaller farm) have the blob on disk. On success, the caller
-// must add a repository link within Config.Grace, or the replicas may be garbage collected.
+// A delivery is a blob that other servers must store.
+type delivery struct {
+	digest oci.Digest
+	// isFresh means that this server has just received the blob. Its copy is then trusted, and replaces any replica that
+	// turns out to be damaged.
+	isFresh bool
+	upload  string // the ID passed to Forward, or ""
+}
+
+// Replicate copies blob d, which this server has just received, to its assigned servers, substituting other servers for
+// any that fail. It returns ErrTooFew unless Config.MinCopies servers (or all servers, in a smaller farm) have the blob
+// on disk. On success, the caller must add a repository link within Config.Grace, or the replicas may be garbage
+// collected.
 //
-// If this server does not have the blob, Replicate only confirms existing replicas. The upload argument is the ID
-// passed to Forward, or "".
+// Servers that already have the blob verify it. The upload argument is the ID passed to Forward, or "".
 func (r *Replicator) Replicate(ctx context.Context, d oci.Digest, upload string) error {
+	return r.replicate(ctx, delivery{digest: d, isFresh: true, upload: upload})
+}
+
+// Confirm is like Replicate, but for a blob that was pushed earlier. It does not verify existing replicas. If this
+// server does not have the blob, Confirm creates no new ones.
+func (r *Replicator) Confirm(ctx context.Context, d oci.Digest) error {
+	return r.replicate(ctx, delivery{digest: d})
+}
+
+func (r *Replicator) replicate(ctx context.Context, blob delivery) error {
+	d := blob.digest
 	if r.local.keep(d) == nil {
 		r.local.changed(d)
 	}
@@ -50,20 +70,18 @@ func (r *Replicator) Replicate(ctx context.Context, d oci.Digest, upload string)
 	// A server that appears unavailable may have recovered, so try it as a last resort.
 	spare := filter(servers, func(s *server) bool { return !s.takesPushes() })
 	candidates := append(rank(keyOf(d), filter(servers, (*server).takesPushes)), spare...)
-	if err := r.replicateTo(ctx, d, upload, candidates, required); err != nil {
+	if err := r.replicateTo(ctx, blob, candidates, required); err != nil {
 		return fmt.Errorf("replicate %s: %w", d, err)
 	}
 	return nil
 }
 
-// replicateTo delivers blob d to the first Config.Copies candidates that accept it. It returns ErrTooFew if fewer than
+// replicateTo delivers a blob to the first Config.Copies candidates that accept it. It returns ErrTooFew if fewer than
 // the required number store the blob.
 //
 // Once enough servers have the blob, slower servers get a grace period to finish. This period equals the time elapsed
 // so far, but is at least minStragglerGrace. Servers that miss the deadline fetch the blob later.
-func (r *Replicator) replicateTo(
-	ctx context.Context, d oci.Digest, upload string, candidates []*server, required int,
-) error {
+func (r *Replicator) replicateTo(ctx context.Context, blob delivery, candidates []*server, required int) error {
 	var deliveries sync.WaitGroup
 	defer deliveries.Wait()
 	ctx, cancel := context.WithCancel(ctx)
@@ -80,7 +98,7 @@ func (r *Replicator) replicateTo(
 			to := candidates[0]
 			candidates = candidates[1:]
 			running++
-			deliveries.Go(func() { results <- r.deliver(ctx, to, d, upload) })
+			deliveries.Go(func() { results <- r.deliver(ctx, to, blob) })
 		}
 		if running == 0 {
 			break
@@ -119,8 +137,9 @@ func (r *Replicator) isNeeded(s *server, others, required int) bool {
 	return others < required
 }
 
-// deliver makes sure that a server has blob d on disk, sending the blob if necessary.
-func (r *Replicator) deliver(ctx context.Context, to *server, d oci.Digest, upload string) error {
+// deliver makes sure that a server has a blob on disk, sending the blob if necessary.
+func (r *Replicator) deliver(ctx context.Context, to *server, blob delivery) error {
+	d := blob.digest
 	if to.isSelf {
 		return r.local.keep(d)
 	}
@@ -130,13 +149,16 @@ func (r *Replicator) deliver(ctx context.Context, to *server, d oci.Digest, uplo
 		return r.peers.keepOne(ctx, to.Member, d)
 	}
 
-	r.uploads.wait(ctx, upload, to.ID)
+	wasForwarded := r.uploads.wait(ctx, blob.upload, to.ID)
 	err = oci.ErrNotFound
 	if info.Size >= checkFirstBytes && info.MediaType == "" { // always send manifests, to update the media type
 		err = r.peers.keepOne(ctx, to.Member, d)
 	}
+	if err == nil && blob.isFresh && !wasForwarded {
+		err = r.peers.verifyReplica(ctx, to.Member, d, info.Size)
+	}
 	if errors.Is(err, oci.ErrNotFound) {
-		err = r.peers.send(ctx, to.Member, d, r.local)
+		err = r.peers.send(ctx, to.Member, d, blob.isFresh, r.local)
 	}
 
 	if err == nil {

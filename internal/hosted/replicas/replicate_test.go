@@ -200,7 +200,7 @@ func TestStoreRejectsCorruptReplica(t *testing.T) {
 		_, other := randomBlob(100)
 		to, _ := f.member("s2")
 
-		err := n.local.read(n.push(1, 100), func(head *replicaspb.Part_Head, from source) error {
+		err := n.local.read(n.push(1, 100), false, func(head *replicaspb.Part_Head, from source) error {
 			head.Digest = other.String()
 			return n.peers.store(t.Context(), to, head, corruptSource{from, other})
 		})

@@ -97,7 +97,7 @@ func New(cfg Config, deps Deps, log *slog.Logger) (*Replicator, error) {
 		log:        log,
 		local:      newLocalBlobs(deps.Store, cfg.Grace, deps.Changed),
 		peers:      &peers{conn: deps.Conn, reachable: deps.Reachable, sending: make(chan struct{}, maxSending)},
-		uploads:    &forwardedUploads{byID: make(map[string]*forwardedUpload)},
+		uploads:    newForwardedUploads(),
 		limiter:    rate.NewLimiter(rate.Inf, 0),
 		collecting: make(chan struct{}, 1),
 		planned:    make(chan struct{}, 1),

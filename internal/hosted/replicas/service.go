@@ -64,7 +64,7 @@ func (s *service) Fetch(q *replicaspb.FetchRequest, stream grpc.ServerStreamingS
 	if err != nil {
 		return status.Error(codes.InvalidArgument, err.Error())
 	}
-	return s.r.local.read(d, func(head *replicaspb.Part_Head, from source) error {
+	return s.r.local.read(d, false, func(head *replicaspb.Part_Head, from source) error {
 		return sendParts(stream.Context(), stream.SendMsg, &s.r.peers.buffers, head, from)
 	})
 }

@@ -25,11 +25,13 @@ type source interface {
 	Digest() oci.Digest
 }
 
-// A blobSource reads a stored blob. To detect corruption, it verifies pieces that were not checked recently.
+// A blobSource reads a stored blob. It checks each piece first, so that this server stops offering a damaged replica.
 type blobSource struct {
 	*blobstore.Blob
 	reader *blobstore.Reader
 	offset int64
+	// isFresh means that the blob was verified when it arrived moments ago. Checking it again would slow the push down.
+	isFresh bool
 }
 
 // Read implements source.
@@ -39,8 +41,8 @@ func (s *blobSource) Read(ctx context.Context, buf []byte) (int, error) {
 		return 0, io.EOF
 	}
 
-	for _, off := range []int64{s.offset, s.offset + n - 1} {
-		if err := s.reader.Ready(ctx, off); err != nil {
+	if !s.isFresh {
+		if err := s.reader.Recheck(ctx, s.offset, n); err != nil {
 			return 0, err
 		}
 	}
@@ -52,8 +54,8 @@ func (s *blobSource) Read(ctx context.Context, buf []byte) (int, error) {
 	return int(n), nil
 }
 
-// read opens blob d and calls f with its header and content.
-func (l *localBlobs) read(d oci.Digest, f func(*replicaspb.Part_Head, source) error) error {
+// read opens blob d and calls f with its header and content. For isFresh, see blobSource.
+func (l *localBlobs) read(d oci.Digest, isFresh bool, f func(*replicaspb.Part_Head, source) error) error {
 	info, err := l.store.Stat(d)
 	if err != nil {
 		return err
@@ -77,7 +79,7 @@ func (l *localBlobs) read(d oci.Digest, f func(*replicaspb.Part_Head, source) er
 		Algorithm: d.Algorithm(),
 		MediaType: info.MediaType,
 	}
-	return f(head, &blobSource{Blob: blob, reader: reader})
+	return f(head, &blobSource{Blob: blob, reader: reader, isFresh: isFresh})
 }
 
 // sendParts streams a blob as a header message, followed by data messages and a final message with the digest. send is
@@ -113,7 +115,7 @@ func sendParts(
 }
 
 // receive reads a blob from a stream, stores it as a hosted blob and syncs it to disk. recv is the stream's RecvMsg
-// method. If this server already has the blob, receive reads only the header.
+// method. If this server has an intact copy, receive reads only the header.
 func (l *localBlobs) receive(ctx context.Context, recv func(any) error) error {
 	first := &replicaspb.Part{}
 	if err := recv(first); err != nil {
@@ -121,7 +123,7 @@ func (l *localBlobs) receive(ctx context.Context, recv func(any) error) error {
 	}
 
 	head := first.GetHead()
-	if l.keepSame(head) {
+	if l.keepSame(ctx, head) {
 		return nil
 	}
 
@@ -151,15 +153,15 @@ func (l *localBlobs) receive(ctx context.Context, recv func(any) error) error {
 	return nil
 }
 
-// keepSame reports whether this server already has the blob described by head, with the same media type. If so, it
-// marks the blob as hosted and recently used.
-func (l *localBlobs) keepSame(head *replicaspb.Part_Head) bool {
+// keepSame reports whether this server has an intact copy of the blob described by head, with the same media type. If
+// so, it marks the blob as hosted and recently used.
+func (l *localBlobs) keepSame(ctx context.Context, head *replicaspb.Part_Head) bool {
 	d, err := oci.ParseDigest(head.GetDigest())
 	if err != nil {
 		return false
 	}
 	info, err := l.store.Stat(d)
-	return err == nil && info.MediaType == head.GetMediaType() && l.keep(d) == nil
+	return err == nil && info.MediaType == head.GetMediaType() && l.store.Verify(ctx, d) == nil && l.keep(d) == nil
 }
 
 // nextChunk receives a message into part and returns its data without copying. It returns io.EOF for the final message,

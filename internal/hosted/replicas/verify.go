@@ -1,0 +1,100 @@
+package replicas
+
+import (
+	"context"
+	"errors"
+	"time"
+
+	"golang.org/x/time/rate"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	"github.com/pullonce/pullonce/internal/farm/member"
+	"github.com/pullonce/pullonce/internal/oci"
+	replicaspb "github.com/pullonce/pullonce/proto/replicas"
+)
+
+const (
+	// minVerifyRate is the slowest expected rate at which a server reads a replica, in bytes per second.
+	minVerifyRate = 20 << 20
+
+	// A spot check verifies a replica because a client is about to skip its upload. Clients ask about every layer on
+	// every push, so the time and the disk traffic are limited, and a replica counts as intact beyond these limits.
+	spotCheckTimeout = 2 * time.Second
+	spotCheckBurst   = 1<<31 - 1 // bytes
+	spotCheckRate    = 2 << 20   // bytes per second
+)
+
+func newSpotCheckLimiter() *rate.Limiter { return rate.NewLimiter(spotCheckRate, spotCheckBurst) }
+
+// HasCopy reports whether a live server may have an intact copy of d. It verifies one copy with a spot check, and
+// returns true if in doubt. A damaged replica that it finds stops counting, and is repaired if possible.
+func (r *Replicator) HasCopy(ctx context.Context, d oci.Digest) bool {
+	ctx, cancel := context.WithTimeout(ctx, spotCheckTimeout)
+	defer cancel()
+
+	if r.local.spotCheck(ctx, d) {
+		return true
+	}
+	for _, s := range rank(keyOf(d), filter(r.roster.servers(), func(s *server) bool { return s.isLive() && !s.isSelf })) {
+		reply, err := r.peers.verify(ctx, s.Member, &replicaspb.VerifyRequest{Digest: d.String(), Spot: true}, 0)
+		if err != nil || reply.GetIntact() {
+			return true
+		}
+	}
+	return false
+}
+
+// spotCheck reports whether this server has blob d and finds no damage within the limits for spot checks.
+func (l *localBlobs) spotCheck(ctx context.Context, d oci.Digest) bool {
+	info, err := l.store.Stat(d)
+	if err != nil {
+		return false
+	}
+	if l.spotChecks.Tokens() <= 0 {
+		return true
+	}
+
+	l.spotChecks.ReserveN(time.Now(), int(min(info.Size, spotCheckBurst))) // may leave a debt
+	ctx, cancel := context.WithTimeout(ctx, spotCheckTimeout)
+	defer cancel()
+	err = l.store.UnlessDiskHangs(func() error { return l.store.Verify(ctx, d) })
+	return !errors.Is(err, oci.ErrNotFound)
+}
+
+// Verify checks this server's copy of a blob.
+func (s *service) Verify(ctx context.Context, q *replicaspb.VerifyRequest) (*replicaspb.VerifyReply, error) {
+	d, err := oci.ParseDigest(q.GetDigest())
+	if err != nil {
+		return nil, status.Error(codes.InvalidArgument, err.Error())
+	}
+	if q.GetSpot() {
+		return &replicaspb.VerifyReply{Intact: s.r.local.spotCheck(ctx, d)}, nil
+	}
+	return &replicaspb.VerifyReply{Intact: s.r.local.store.Verify(ctx, d) == nil}, nil
+}
+
+// verify asks a server to check its copy of a blob, and allows it the time to read size bytes.
+func (p *peers) verify(
+	ctx context.Context, on member.Member, q *replicaspb.VerifyRequest, size int64,
+) (reply *replicaspb.VerifyReply, _ error) {
+	err := p.do(ctx, on, func(ctx context.Context, c call) error {
+		return c.within(stallTimeout+time.Duration(size/minVerifyRate)*time.Second, func() (err error) {
+			reply, err = c.Verify(ctx, q)
+			return err
+		})
+	})
+	return reply, err
+}
+
+// verifyReplica returns oci.ErrNotFound unless a server's replica of d, which has the given size, is intact.
+func (p *peers) verifyReplica(ctx context.Context, on member.Member, d oci.Digest, size int64) error {
+	reply, err := p.verify(ctx, on, &replicaspb.VerifyRequest{Digest: d.String()}, size)
+	if status.Code(err) == codes.Unimplemented { // the server runs the previous release
+		return nil
+	}
+	if err == nil && !reply.GetIntact() {
+		return oci.ErrNotFound
+	}
+	return err
+}
