@@ -122,6 +122,9 @@ func (b *blobs) Mend(ctx context.Context, d oci.Digest, copies []Copy) error {
 		if err == nil {
 			err = b.overwrite(e, data, why.off)
 		}
+		if err == nil && readIntact(l, i, data, own) != nil { // do not rewrite whole blobs on a failing disk
+			err = errors.New("the piece is still unreadable or corrupt after it was written")
+		}
 		if err != nil {
 			e.flaw.Store(&why)
 			return fmt.Errorf("mend piece %d of %s: %w", i, d, err)

@@ -351,6 +351,110 @@ func (x *FetchRequest) GetDigest() string {
 	return ""
 }
 
+type ReadRangeRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Digest        string                 `protobuf:"bytes,1,opt,name=digest,proto3" json:"digest,omitempty"`
+	Offset        int64                  `protobuf:"varint,2,opt,name=offset,proto3" json:"offset,omitempty"`
+	Size          int64                  `protobuf:"varint,3,opt,name=size,proto3" json:"size,omitempty"` // bytes; at most 1 MiB
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ReadRangeRequest) Reset() {
+	*x = ReadRangeRequest{}
+	mi := &file_proto_replicas_replicas_proto_msgTypes[7]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ReadRangeRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ReadRangeRequest) ProtoMessage() {}
+
+func (x *ReadRangeRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_proto_replicas_replicas_proto_msgTypes[7]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ReadRangeRequest.ProtoReflect.Descriptor instead.
+func (*ReadRangeRequest) Descriptor() ([]byte, []int) {
+	return file_proto_replicas_replicas_proto_rawDescGZIP(), []int{7}
+}
+
+func (x *ReadRangeRequest) GetDigest() string {
+	if x != nil {
+		return x.Digest
+	}
+	return ""
+}
+
+func (x *ReadRangeRequest) GetOffset() int64 {
+	if x != nil {
+		return x.Offset
+	}
+	return 0
+}
+
+func (x *ReadRangeRequest) GetSize() int64 {
+	if x != nil {
+		return x.Size
+	}
+	return 0
+}
+
+type ReadRangeReply struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Content       []byte                 `protobuf:"bytes,1,opt,name=content,proto3" json:"content,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ReadRangeReply) Reset() {
+	*x = ReadRangeReply{}
+	mi := &file_proto_replicas_replicas_proto_msgTypes[8]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ReadRangeReply) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ReadRangeReply) ProtoMessage() {}
+
+func (x *ReadRangeReply) ProtoReflect() protoreflect.Message {
+	mi := &file_proto_replicas_replicas_proto_msgTypes[8]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ReadRangeReply.ProtoReflect.Descriptor instead.
+func (*ReadRangeReply) Descriptor() ([]byte, []int) {
+	return file_proto_replicas_replicas_proto_rawDescGZIP(), []int{8}
+}
+
+func (x *ReadRangeReply) GetContent() []byte {
+	if x != nil {
+		return x.Content
+	}
+	return nil
+}
+
 type VerifyRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Digest        string                 `protobuf:"bytes,1,opt,name=digest,proto3" json:"digest,omitempty"`
@@ -361,7 +465,7 @@ type VerifyRequest struct {
 
 func (x *VerifyRequest) Reset() {
 	*x = VerifyRequest{}
-	mi := &file_proto_replicas_replicas_proto_msgTypes[7]
+	mi := &file_proto_replicas_replicas_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -373,7 +477,7 @@ func (x *VerifyRequest) String() string {
 func (*VerifyRequest) ProtoMessage() {}
 
 func (x *VerifyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_replicas_replicas_proto_msgTypes[7]
+	mi := &file_proto_replicas_replicas_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -386,7 +490,7 @@ func (x *VerifyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use VerifyRequest.ProtoReflect.Descriptor instead.
 func (*VerifyRequest) Descriptor() ([]byte, []int) {
-	return file_proto_replicas_replicas_proto_rawDescGZIP(), []int{7}
+	return file_proto_replicas_replicas_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *VerifyRequest) GetDigest() string {
@@ -412,7 +516,7 @@ type VerifyReply struct {
 
 func (x *VerifyReply) Reset() {
 	*x = VerifyReply{}
-	mi := &file_proto_replicas_replicas_proto_msgTypes[8]
+	mi := &file_proto_replicas_replicas_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -424,7 +528,7 @@ func (x *VerifyReply) String() string {
 func (*VerifyReply) ProtoMessage() {}
 
 func (x *VerifyReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_replicas_replicas_proto_msgTypes[8]
+	mi := &file_proto_replicas_replicas_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -437,7 +541,7 @@ func (x *VerifyReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use VerifyReply.ProtoReflect.Descriptor instead.
 func (*VerifyReply) Descriptor() ([]byte, []int) {
-	return file_proto_replicas_replicas_proto_rawDescGZIP(), []int{8}
+	return file_proto_replicas_replicas_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *VerifyReply) GetIntact() bool {
@@ -457,7 +561,7 @@ type CollectRequest struct {
 
 func (x *CollectRequest) Reset() {
 	*x = CollectRequest{}
-	mi := &file_proto_replicas_replicas_proto_msgTypes[9]
+	mi := &file_proto_replicas_replicas_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -469,7 +573,7 @@ func (x *CollectRequest) String() string {
 func (*CollectRequest) ProtoMessage() {}
 
 func (x *CollectRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_replicas_replicas_proto_msgTypes[9]
+	mi := &file_proto_replicas_replicas_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -482,7 +586,7 @@ func (x *CollectRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CollectRequest.ProtoReflect.Descriptor instead.
 func (*CollectRequest) Descriptor() ([]byte, []int) {
-	return file_proto_replicas_replicas_proto_rawDescGZIP(), []int{9}
+	return file_proto_replicas_replicas_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *CollectRequest) GetDryRun() bool {
@@ -511,7 +615,7 @@ type CollectReply struct {
 
 func (x *CollectReply) Reset() {
 	*x = CollectReply{}
-	mi := &file_proto_replicas_replicas_proto_msgTypes[10]
+	mi := &file_proto_replicas_replicas_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -523,7 +627,7 @@ func (x *CollectReply) String() string {
 func (*CollectReply) ProtoMessage() {}
 
 func (x *CollectReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_replicas_replicas_proto_msgTypes[10]
+	mi := &file_proto_replicas_replicas_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -536,7 +640,7 @@ func (x *CollectReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CollectReply.ProtoReflect.Descriptor instead.
 func (*CollectReply) Descriptor() ([]byte, []int) {
-	return file_proto_replicas_replicas_proto_rawDescGZIP(), []int{10}
+	return file_proto_replicas_replicas_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *CollectReply) GetBlobs() int64 {
@@ -576,7 +680,7 @@ type ConfirmLossRequest struct {
 
 func (x *ConfirmLossRequest) Reset() {
 	*x = ConfirmLossRequest{}
-	mi := &file_proto_replicas_replicas_proto_msgTypes[11]
+	mi := &file_proto_replicas_replicas_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -588,7 +692,7 @@ func (x *ConfirmLossRequest) String() string {
 func (*ConfirmLossRequest) ProtoMessage() {}
 
 func (x *ConfirmLossRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_replicas_replicas_proto_msgTypes[11]
+	mi := &file_proto_replicas_replicas_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -601,7 +705,7 @@ func (x *ConfirmLossRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConfirmLossRequest.ProtoReflect.Descriptor instead.
 func (*ConfirmLossRequest) Descriptor() ([]byte, []int) {
-	return file_proto_replicas_replicas_proto_rawDescGZIP(), []int{11}
+	return file_proto_replicas_replicas_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *ConfirmLossRequest) GetDigest() string {
@@ -620,7 +724,7 @@ type ConfirmLossReply struct {
 
 func (x *ConfirmLossReply) Reset() {
 	*x = ConfirmLossReply{}
-	mi := &file_proto_replicas_replicas_proto_msgTypes[12]
+	mi := &file_proto_replicas_replicas_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -632,7 +736,7 @@ func (x *ConfirmLossReply) String() string {
 func (*ConfirmLossReply) ProtoMessage() {}
 
 func (x *ConfirmLossReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_replicas_replicas_proto_msgTypes[12]
+	mi := &file_proto_replicas_replicas_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -645,7 +749,7 @@ func (x *ConfirmLossReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConfirmLossReply.ProtoReflect.Descriptor instead.
 func (*ConfirmLossReply) Descriptor() ([]byte, []int) {
-	return file_proto_replicas_replicas_proto_rawDescGZIP(), []int{12}
+	return file_proto_replicas_replicas_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *ConfirmLossReply) GetLost() bool {
@@ -667,7 +771,7 @@ type Part_Head struct {
 
 func (x *Part_Head) Reset() {
 	*x = Part_Head{}
-	mi := &file_proto_replicas_replicas_proto_msgTypes[13]
+	mi := &file_proto_replicas_replicas_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -679,7 +783,7 @@ func (x *Part_Head) String() string {
 func (*Part_Head) ProtoMessage() {}
 
 func (x *Part_Head) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_replicas_replicas_proto_msgTypes[13]
+	mi := &file_proto_replicas_replicas_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -750,7 +854,13 @@ const file_proto_replicas_replicas_proto_rawDesc = "" +
 	"\n" +
 	"StoreReply\"&\n" +
 	"\fFetchRequest\x12\x16\n" +
-	"\x06digest\x18\x01 \x01(\tR\x06digest\";\n" +
+	"\x06digest\x18\x01 \x01(\tR\x06digest\"V\n" +
+	"\x10ReadRangeRequest\x12\x16\n" +
+	"\x06digest\x18\x01 \x01(\tR\x06digest\x12\x16\n" +
+	"\x06offset\x18\x02 \x01(\x03R\x06offset\x12\x12\n" +
+	"\x04size\x18\x03 \x01(\x03R\x04size\"*\n" +
+	"\x0eReadRangeReply\x12\x18\n" +
+	"\acontent\x18\x01 \x01(\fR\acontent\";\n" +
 	"\rVerifyRequest\x12\x16\n" +
 	"\x06digest\x18\x01 \x01(\tR\x06digest\x12\x12\n" +
 	"\x04spot\x18\x02 \x01(\bR\x04spot\"%\n" +
@@ -767,12 +877,13 @@ const file_proto_replicas_replicas_proto_rawDesc = "" +
 	"\x12ConfirmLossRequest\x12\x16\n" +
 	"\x06digest\x18\x01 \x01(\tR\x06digest\"&\n" +
 	"\x10ConfirmLossReply\x12\x12\n" +
-	"\x04lost\x18\x01 \x01(\bR\x04lost2\x96\x04\n" +
+	"\x04lost\x18\x01 \x01(\bR\x04lost2\xeb\x04\n" +
 	"\bReplicas\x12F\n" +
 	"\x04List\x12\x1e.pullonce.replicas.ListRequest\x1a\x1c.pullonce.replicas.ListReply0\x01\x12D\n" +
 	"\x04Keep\x12\x1e.pullonce.replicas.KeepRequest\x1a\x1c.pullonce.replicas.KeepReply\x12A\n" +
 	"\x05Store\x12\x17.pullonce.replicas.Part\x1a\x1d.pullonce.replicas.StoreReply(\x01\x12C\n" +
-	"\x05Fetch\x12\x1f.pullonce.replicas.FetchRequest\x1a\x17.pullonce.replicas.Part0\x01\x12J\n" +
+	"\x05Fetch\x12\x1f.pullonce.replicas.FetchRequest\x1a\x17.pullonce.replicas.Part0\x01\x12S\n" +
+	"\tReadRange\x12#.pullonce.replicas.ReadRangeRequest\x1a!.pullonce.replicas.ReadRangeReply\x12J\n" +
 	"\x06Verify\x12 .pullonce.replicas.VerifyRequest\x1a\x1e.pullonce.replicas.VerifyReply\x12M\n" +
 	"\aCollect\x12!.pullonce.replicas.CollectRequest\x1a\x1f.pullonce.replicas.CollectReply\x12Y\n" +
 	"\vConfirmLoss\x12%.pullonce.replicas.ConfirmLossRequest\x1a#.pullonce.replicas.ConfirmLossReplyB8Z6github.com/pullonce/pullonce/proto/replicas;replicaspbb\x06proto3"
@@ -789,7 +900,7 @@ func file_proto_replicas_replicas_proto_rawDescGZIP() []byte {
 	return file_proto_replicas_replicas_proto_rawDescData
 }
 
-var file_proto_replicas_replicas_proto_msgTypes = make([]protoimpl.MessageInfo, 14)
+var file_proto_replicas_replicas_proto_msgTypes = make([]protoimpl.MessageInfo, 16)
 var file_proto_replicas_replicas_proto_goTypes = []any{
 	(*ListRequest)(nil),        // 0: pullonce.replicas.ListRequest
 	(*ListReply)(nil),          // 1: pullonce.replicas.ListReply
@@ -798,32 +909,36 @@ var file_proto_replicas_replicas_proto_goTypes = []any{
 	(*Part)(nil),               // 4: pullonce.replicas.Part
 	(*StoreReply)(nil),         // 5: pullonce.replicas.StoreReply
 	(*FetchRequest)(nil),       // 6: pullonce.replicas.FetchRequest
-	(*VerifyRequest)(nil),      // 7: pullonce.replicas.VerifyRequest
-	(*VerifyReply)(nil),        // 8: pullonce.replicas.VerifyReply
-	(*CollectRequest)(nil),     // 9: pullonce.replicas.CollectRequest
-	(*CollectReply)(nil),       // 10: pullonce.replicas.CollectReply
-	(*ConfirmLossRequest)(nil), // 11: pullonce.replicas.ConfirmLossRequest
-	(*ConfirmLossReply)(nil),   // 12: pullonce.replicas.ConfirmLossReply
-	(*Part_Head)(nil),          // 13: pullonce.replicas.Part.Head
+	(*ReadRangeRequest)(nil),   // 7: pullonce.replicas.ReadRangeRequest
+	(*ReadRangeReply)(nil),     // 8: pullonce.replicas.ReadRangeReply
+	(*VerifyRequest)(nil),      // 9: pullonce.replicas.VerifyRequest
+	(*VerifyReply)(nil),        // 10: pullonce.replicas.VerifyReply
+	(*CollectRequest)(nil),     // 11: pullonce.replicas.CollectRequest
+	(*CollectReply)(nil),       // 12: pullonce.replicas.CollectReply
+	(*ConfirmLossRequest)(nil), // 13: pullonce.replicas.ConfirmLossRequest
+	(*ConfirmLossReply)(nil),   // 14: pullonce.replicas.ConfirmLossReply
+	(*Part_Head)(nil),          // 15: pullonce.replicas.Part.Head
 }
 var file_proto_replicas_replicas_proto_depIdxs = []int32{
-	13, // 0: pullonce.replicas.Part.head:type_name -> pullonce.replicas.Part.Head
+	15, // 0: pullonce.replicas.Part.head:type_name -> pullonce.replicas.Part.Head
 	0,  // 1: pullonce.replicas.Replicas.List:input_type -> pullonce.replicas.ListRequest
 	2,  // 2: pullonce.replicas.Replicas.Keep:input_type -> pullonce.replicas.KeepRequest
 	4,  // 3: pullonce.replicas.Replicas.Store:input_type -> pullonce.replicas.Part
 	6,  // 4: pullonce.replicas.Replicas.Fetch:input_type -> pullonce.replicas.FetchRequest
-	7,  // 5: pullonce.replicas.Replicas.Verify:input_type -> pullonce.replicas.VerifyRequest
-	9,  // 6: pullonce.replicas.Replicas.Collect:input_type -> pullonce.replicas.CollectRequest
-	11, // 7: pullonce.replicas.Replicas.ConfirmLoss:input_type -> pullonce.replicas.ConfirmLossRequest
-	1,  // 8: pullonce.replicas.Replicas.List:output_type -> pullonce.replicas.ListReply
-	3,  // 9: pullonce.replicas.Replicas.Keep:output_type -> pullonce.replicas.KeepReply
-	5,  // 10: pullonce.replicas.Replicas.Store:output_type -> pullonce.replicas.StoreReply
-	4,  // 11: pullonce.replicas.Replicas.Fetch:output_type -> pullonce.replicas.Part
-	8,  // 12: pullonce.replicas.Replicas.Verify:output_type -> pullonce.replicas.VerifyReply
-	10, // 13: pullonce.replicas.Replicas.Collect:output_type -> pullonce.replicas.CollectReply
-	12, // 14: pullonce.replicas.Replicas.ConfirmLoss:output_type -> pullonce.replicas.ConfirmLossReply
-	8,  // [8:15] is the sub-list for method output_type
-	1,  // [1:8] is the sub-list for method input_type
+	7,  // 5: pullonce.replicas.Replicas.ReadRange:input_type -> pullonce.replicas.ReadRangeRequest
+	9,  // 6: pullonce.replicas.Replicas.Verify:input_type -> pullonce.replicas.VerifyRequest
+	11, // 7: pullonce.replicas.Replicas.Collect:input_type -> pullonce.replicas.CollectRequest
+	13, // 8: pullonce.replicas.Replicas.ConfirmLoss:input_type -> pullonce.replicas.ConfirmLossRequest
+	1,  // 9: pullonce.replicas.Replicas.List:output_type -> pullonce.replicas.ListReply
+	3,  // 10: pullonce.replicas.Replicas.Keep:output_type -> pullonce.replicas.KeepReply
+	5,  // 11: pullonce.replicas.Replicas.Store:output_type -> pullonce.replicas.StoreReply
+	4,  // 12: pullonce.replicas.Replicas.Fetch:output_type -> pullonce.replicas.Part
+	8,  // 13: pullonce.replicas.Replicas.ReadRange:output_type -> pullonce.replicas.ReadRangeReply
+	10, // 14: pullonce.replicas.Replicas.Verify:output_type -> pullonce.replicas.VerifyReply
+	12, // 15: pullonce.replicas.Replicas.Collect:output_type -> pullonce.replicas.CollectReply
+	14, // 16: pullonce.replicas.Replicas.ConfirmLoss:output_type -> pullonce.replicas.ConfirmLossReply
+	9,  // [9:17] is the sub-list for method output_type
+	1,  // [1:9] is the sub-list for method input_type
 	1,  // [1:1] is the sub-list for extension type_name
 	1,  // [1:1] is the sub-list for extension extendee
 	0,  // [0:1] is the sub-list for field type_name
@@ -840,7 +955,7 @@ func file_proto_replicas_replicas_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_proto_replicas_replicas_proto_rawDesc), len(file_proto_replicas_replicas_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   14,
+			NumMessages:   16,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -28,6 +28,7 @@ const (
 	Replicas_Keep_FullMethodName        = "/pullonce.replicas.Replicas/Keep"
 	Replicas_Store_FullMethodName       = "/pullonce.replicas.Replicas/Store"
 	Replicas_Fetch_FullMethodName       = "/pullonce.replicas.Replicas/Fetch"
+	Replicas_ReadRange_FullMethodName   = "/pullonce.replicas.Replicas/ReadRange"
 	Replicas_Verify_FullMethodName      = "/pullonce.replicas.Replicas/Verify"
 	Replicas_Collect_FullMethodName     = "/pullonce.replicas.Replicas/Collect"
 	Replicas_ConfirmLoss_FullMethodName = "/pullonce.replicas.Replicas/ConfirmLoss"
@@ -45,6 +46,8 @@ type ReplicasClient interface {
 	Store(ctx context.Context, opts ...grpc.CallOption) (grpc.ClientStreamingClient[Part, StoreReply], error)
 	// Fetch gets one blob from the server.
 	Fetch(ctx context.Context, in *FetchRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[Part], error)
+	// ReadRange gets unverified bytes from the server's copy of a blob, even if that copy is damaged.
+	ReadRange(ctx context.Context, in *ReadRangeRequest, opts ...grpc.CallOption) (*ReadRangeReply, error)
 	// Verify reads the server's copy of a blob to find damage. A damaged copy stops counting as a replica.
 	Verify(ctx context.Context, in *VerifyRequest, opts ...grpc.CallOption) (*VerifyReply, error)
 	// Collect deletes the server's hosted blobs that have no repository link.
@@ -122,6 +125,16 @@ func (c *replicasClient) Fetch(ctx context.Context, in *FetchRequest, opts ...gr
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
 type Replicas_FetchClient = grpc.ServerStreamingClient[Part]
 
+func (c *replicasClient) ReadRange(ctx context.Context, in *ReadRangeRequest, opts ...grpc.CallOption) (*ReadRangeReply, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ReadRangeReply)
+	err := c.cc.Invoke(ctx, Replicas_ReadRange_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *replicasClient) Verify(ctx context.Context, in *VerifyRequest, opts ...grpc.CallOption) (*VerifyReply, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(VerifyReply)
@@ -164,6 +177,8 @@ type ReplicasServer interface {
 	Store(grpc.ClientStreamingServer[Part, StoreReply]) error
 	// Fetch gets one blob from the server.
 	Fetch(*FetchRequest, grpc.ServerStreamingServer[Part]) error
+	// ReadRange gets unverified bytes from the server's copy of a blob, even if that copy is damaged.
+	ReadRange(context.Context, *ReadRangeRequest) (*ReadRangeReply, error)
 	// Verify reads the server's copy of a blob to find damage. A damaged copy stops counting as a replica.
 	Verify(context.Context, *VerifyRequest) (*VerifyReply, error)
 	// Collect deletes the server's hosted blobs that have no repository link.
@@ -191,6 +206,9 @@ func (UnimplementedReplicasServer) Store(grpc.ClientStreamingServer[Part, StoreR
 }
 func (UnimplementedReplicasServer) Fetch(*FetchRequest, grpc.ServerStreamingServer[Part]) error {
 	return status.Error(codes.Unimplemented, "method Fetch not implemented")
+}
+func (UnimplementedReplicasServer) ReadRange(context.Context, *ReadRangeRequest) (*ReadRangeReply, error) {
+	return nil, status.Error(codes.Unimplemented, "method ReadRange not implemented")
 }
 func (UnimplementedReplicasServer) Verify(context.Context, *VerifyRequest) (*VerifyReply, error) {
 	return nil, status.Error(codes.Unimplemented, "method Verify not implemented")
@@ -269,6 +287,24 @@ func _Replicas_Fetch_Handler(srv interface{}, stream grpc.ServerStream) error {
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
 type Replicas_FetchServer = grpc.ServerStreamingServer[Part]
 
+func _Replicas_ReadRange_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ReadRangeRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(ReplicasServer).ReadRange(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Replicas_ReadRange_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(ReplicasServer).ReadRange(ctx, req.(*ReadRangeRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _Replicas_Verify_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(VerifyRequest)
 	if err := dec(in); err != nil {
@@ -333,6 +369,10 @@ var Replicas_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "Keep",
 			Handler:    _Replicas_Keep_Handler,
+		},
+		{
+			MethodName: "ReadRange",
+			Handler:    _Replicas_ReadRange_Handler,
 		},
 		{
 			MethodName: "Verify",

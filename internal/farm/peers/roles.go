@@ -68,12 +68,13 @@ var rules = map[string]Rule{
 	"/pullonce.catalog.Catalog/Confirm":       serverToServer,
 	"/pullonce.catalog.Catalog/LastState":     serverToServer,
 
-	"/pullonce.replicas.Replicas/List":    serverToServer,
-	"/pullonce.replicas.Replicas/Keep":    serverToServer,
-	"/pullonce.replicas.Replicas/Store":   serverToServer,
-	"/pullonce.replicas.Replicas/Fetch":   serverToServer,
-	"/pullonce.replicas.Replicas/Verify":  serverToServer,
-	"/pullonce.replicas.Replicas/Collect": serverToServer,
+	"/pullonce.replicas.Replicas/List":      serverToServer,
+	"/pullonce.replicas.Replicas/Keep":      serverToServer,
+	"/pullonce.replicas.Replicas/Store":     serverToServer,
+	"/pullonce.replicas.Replicas/Fetch":     serverToServer,
+	"/pullonce.replicas.Replicas/Verify":    serverToServer,
+	"/pullonce.replicas.Replicas/ReadRange": serverToServer,
+	"/pullonce.replicas.Replicas/Collect":   serverToServer,
 
 	"/pullonce.replicas.Replicas/ConfirmLoss": anyToServer,
 

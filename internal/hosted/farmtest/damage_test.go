@@ -127,3 +127,39 @@ func TestDamageFoundWhenClientAsks(t *testing.T) {
 		testfarm.HostedAt(t, app.Node, "team/other").Want(http.StatusAccepted, http.MethodPost, mount, nil)
 	})
 }
+
+// Every piece has two good copies, although no server has a good copy of the whole layer (P5).
+func TestDamageInDifferentPiecesRepaired(t *testing.T) {
+	for name, discover := range map[string]func(pushedLayer){
+		"found by pulls": func(p pushedLayer) {
+			for _, n := range p.Nodes {
+				_ = p.app.At(n).Pull("1") // may fail until the repair is complete
+			}
+		},
+		"found after restarts": func(p pushedLayer) {
+			for range 2 {
+				for _, n := range p.Servers() {
+					n.Stop()
+				}
+				for _, n := range p.Servers() {
+					n.Start()
+				}
+				time.Sleep(2 * time.Second)
+			}
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			testfarm.Test(t, func(t *testing.T) {
+				p := pushLayer(t, testfarm.Options{Servers: 3, Agents: 1})
+				for i, n := range p.Servers() {
+					p.damage(i, n)
+				}
+
+				discover(p)
+				time.Sleep(30 * time.Second)
+				p.wantIntact("30s after the damage was found")
+				testfarm.NoError(t, p.app.At(p.Agents()[0]).Pull("1"))
+			})
+		})
+	}
+}

@@ -9,5 +9,8 @@
 // to cached blobs. Gossip supplies addresses, zones and drain states. Because gossip is slow to detect crashes, a
 // server is considered live only if it responds to these requests.
 //
+// A damaged replica is missing from its server's inventory. That server also repairs it piece by piece (mend.go), which
+// works even if no server has an intact replica.
+//
 // Replicator.Collect removes blobs that have no repository link. A Replicator is safe for concurrent use.
 package replicas

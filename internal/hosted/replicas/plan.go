@@ -187,6 +187,10 @@ func (r *Replicator) makePlans(ctx context.Context) error {
 		isCurrent := start.catalog != "" && content.Index() >= start.index
 		r.updatePlan(newPlanner(r.cfg, servers, r.roster.expectedBack(r.cfg.RepairDelay), r.ready.Load()), content,
 			isCurrent)
+		r.local.store.EachQuarantined(func(oci.Digest, int64) bool {
+			chans.Notify(r.damaged)
+			return false
+		})
 
 		delay := r.cfg.CheckInterval * time.Duration(1+(len(servers)-1)/serversPerCheck)
 		if !r.ready.Load() {

@@ -56,12 +56,7 @@ func (r *Replicator) RepairError() error {
 // executePlans executes the latest plan whenever makePlans signals it, until ctx is done. It backs off after failed
 // repairs.
 func (r *Replicator) executePlans(ctx context.Context) {
-	retryBackoff := backoff.ExponentialBackOff{
-		InitialInterval: min(r.cfg.CheckInterval, maxRepairBackoff),
-		MaxInterval:     maxRepairBackoff,
-		Multiplier:      2,
-	}
-
+	retryBackoff := r.newBackoff()
 	for {
 		select {
 		case <-ctx.Done():
@@ -91,6 +86,14 @@ func (r *Replicator) executePlans(ctx context.Context) {
 			continue
 		}
 		_ = sleep.For(ctx, retryBackoff.NextBackOff())
+	}
+}
+
+func (r *Replicator) newBackoff() *backoff.ExponentialBackOff {
+	return &backoff.ExponentialBackOff{
+		InitialInterval: min(r.cfg.CheckInterval, maxRepairBackoff),
+		MaxInterval:     maxRepairBackoff,
+		Multiplier:      2,
 	}
 }
 

@@ -79,6 +79,7 @@ type Replicator struct {
 	collecting chan struct{} // semaphore: one garbage collection at a time
 	plan       atomic.Pointer[plan]
 	planned    chan struct{} // signals executePlans
+	damaged    chan struct{} // signals mendReplicas
 	ready      atomic.Bool
 	repairErr  atomic.Pointer[error] // result of the last repair attempt
 
@@ -101,6 +102,7 @@ func New(cfg Config, deps Deps, log *slog.Logger) (*Replicator, error) {
 		limiter:    rate.NewLimiter(rate.Inf, 0),
 		collecting: make(chan struct{}, 1),
 		planned:    make(chan struct{}, 1),
+		damaged:    make(chan struct{}, 1),
 
 		members:      deps.Members,
 		missingHosts: deps.MissingHosts,
@@ -137,6 +139,7 @@ func (r *Replicator) Run(ctx context.Context) error {
 	var repairs sync.WaitGroup
 	defer repairs.Wait()
 	repairs.Go(func() { r.executePlans(ctx) })
+	repairs.Go(func() { r.mendReplicas(ctx) })
 	return r.makePlans(ctx)
 }
 

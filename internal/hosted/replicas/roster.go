@@ -26,6 +26,8 @@ type server struct {
 
 func (s *server) isLive() bool { return s.missingSince.IsZero() }
 
+func (s *server) isLiveOther() bool { return s.isLive() && !s.isSelf }
+
 func (s *server) isLeaving() bool { return s.State == member.Draining || s.State == member.Left }
 
 // isUsable reports whether the server can accept replicas and counts toward the replica total.

@@ -36,7 +36,7 @@ func (r *Replicator) HasCopy(ctx context.Context, d oci.Digest) bool {
 	if r.local.spotCheck(ctx, d) {
 		return true
 	}
-	for _, s := range rank(keyOf(d), filter(r.roster.servers(), func(s *server) bool { return s.isLive() && !s.isSelf })) {
+	for _, s := range rank(keyOf(d), filter(r.roster.servers(), (*server).isLiveOther)) {
 		reply, err := r.peers.verify(ctx, s.Member, &replicaspb.VerifyRequest{Digest: d.String(), Spot: true}, 0)
 		if err != nil || reply.GetIntact() {
 			return true
