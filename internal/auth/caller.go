@@ -15,6 +15,9 @@ type Caller struct {
 	// UsesFarmName reports whether the client addressed this registry by the farm's name. Only such clients may be
 	// asked for a password. Other clients may be using the farm as a mirror, and would send their upstream password.
 	UsesFarmName bool
+	// SkipsKnownImages reports whether the client uploads nothing if a HEAD request finds the manifest that it is
+	// pushing.
+	SkipsKnownImages bool
 	// Granted reports whether the request carries the secret that lets this host's p2pengine access the requested
 	// repository.
 	Granted bool

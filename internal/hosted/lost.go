@@ -12,7 +12,6 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/pullonce/pullonce/internal/blobstore"
-	"github.com/pullonce/pullonce/internal/catalog"
 	"github.com/pullonce/pullonce/internal/imageapi"
 	"github.com/pullonce/pullonce/internal/oci"
 )
@@ -24,18 +23,6 @@ const (
 	confirmLossTimeout = 2 * time.Second
 )
 
-// storedContent returns the manifests and blobs that the farm stores for manifest d in the given repository.
-func storedContent(v catalog.View, repository string, d oci.Digest) (digests []oci.Digest) {
-	sizes := map[oci.Digest]int64{}
-	addContent(v, repository, d, sizes, func(*catalog.Manifest) bool { return true })
-	for part := range sizes {
-		if v.Holds(part) { // a layer with an external URL need not be stored
-			digests = append(digests, part)
-		}
-	}
-	return digests
-}
-
 // checkNotLost returns imageapi.ErrRefused if no live server has one of a hosted image's manifests or blobs.
 func (r *Registry) checkNotLost(ctx context.Context, image oci.Image) error {
 	v, err := r.catalog.Content(ctx)
@@ -43,7 +30,7 @@ func (r *Registry) checkNotLost(ctx context.Context, image oci.Image) error {
 		return err
 	}
 
-	for _, d := range storedContent(v, image.Repository.Path, image.Digest) {
+	for _, d := range v.Parts(image.Repository.Path, image.Digest) {
 		// The content may have been restored since the last check, which Confirm would confirm.
 		if r.replicas.IsLost(d) && r.replicas.Confirm(ctx, d) != nil {
 			return lostError(image, d)
@@ -72,7 +59,7 @@ func (r *Registry) CheckPinTarget(ctx context.Context, image oci.Image) error {
 
 	ctx, cancel := context.WithTimeout(ctx, confirmLossTimeout)
 	defer cancel()
-	for _, d := range storedContent(v, image.Repository.Path, image.Digest) {
+	for _, d := range v.Parts(image.Repository.Path, image.Digest) {
 		if r.replicas.ConfirmLoss(ctx, d) {
 			return lostError(image, d)
 		}
@@ -127,6 +114,6 @@ func (r *Registry) Repair(
 	isMissing := func(d oci.Digest) bool { return !restored[d] }
 	return slices.DeleteFunc(r.Contents(v), func(image oci.Image) bool {
 		return isMissing(image.Digest) ||
-			slices.ContainsFunc(storedContent(v, r.StorageOf(image.Repository).Path, image.Digest), isMissing)
+			slices.ContainsFunc(v.Parts(r.StorageOf(image.Repository).Path, image.Digest), isMissing)
 	}), nil
 }

@@ -83,6 +83,18 @@ func (r *Registry) ConfirmLoss(ctx context.Context, d oci.Digest) bool {
 	return r.replicas.ConfirmLoss(ctx, d)
 }
 
+// CheckImage returns oci.ErrNotFound if manifest d, or content that it references, is lost as for ConfirmLoss. It
+// returns oci.ErrUnavailable if no live server has such content, but the loss is not certain. It may take a few seconds.
+func (r *Registry) CheckImage(ctx context.Context, repo oci.Repository, d oci.Digest) error {
+	switch isUnavailable, isLost := r.replicas.CheckImage(ctx, repo.Path, d); {
+	case isLost:
+		return fmt.Errorf("image %s is lost: %w", d, oci.ErrNotFound)
+	case isUnavailable:
+		return oci.FarmError("no live server has all layers of " + d.String())
+	}
+	return nil
+}
+
 // CheckBlob returns oci.ErrNotFound if repo lists blob d, but no live server has an intact copy, so that a client
 // uploads it again. It may read the blob for a few seconds, and must be called on a server.
 func (r *Registry) CheckBlob(ctx context.Context, repo oci.Repository, d oci.Digest) error {

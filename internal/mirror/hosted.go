@@ -22,6 +22,7 @@ type Hosted interface {
 	StatBlob(ctx context.Context, repo oci.Repository, d oci.Digest) (size int64, err error)
 	Holds(ctx context.Context, d oci.Digest) (bool, error)
 	ConfirmLoss(ctx context.Context, d oci.Digest) bool
+	CheckImage(ctx context.Context, repo oci.Repository, d oci.Digest) error
 	ReferrersIndex(ctx context.Context, repo oci.Repository, d oci.Digest, artifactType string) ([]byte, error)
 	LastKnownReferrersIndex(ctx context.Context, repo oci.Repository, d oci.Digest, artifactType string) ([]byte, error)
 	Tags(ctx context.Context, repo oci.Repository, n int, last string) (tags []string, more bool, err error)
@@ -37,22 +38,28 @@ func (hostedBackend) allow(context.Context, auth.Caller) error { return oci.ErrN
 // manifest returns oci.ErrNotFound for a HEAD request if the manifest is lost, because clients send that request before
 // a push and give up on status 503. The loss must be certain, or a pipeline could overwrite a release that it believes
 // does not exist.
+//
+// A client that would skip its push also gets an error if a layer is missing, or if the manifest survives only in a
+// cache. Container engines do not, because they may already have the layer.
 func (s hostedBackend) manifest(ctx context.Context, headOnly bool) (Manifest, error) {
 	out, err := s.readManifest(ctx)
 	if err == nil && !headOnly {
 		s.m.served.record(s.repo, out, false)
 	}
-	if err == nil {
-		return out, nil
-	}
 
 	_, isImport := oci.ImportedAt(s.repo.Path)
-	mayPrecedePush := headOnly && !isImport
 	isResolved := !out.Digest.IsZero() && !out.Stale
-	if mayPrecedePush && isResolved && s.m.hosted.ConfirmLoss(ctx, out.Digest) {
+	switch mayPrecedePush := headOnly && !isImport && isResolved; {
+	case !mayPrecedePush:
+	case err == nil && auth.CallerOf(ctx).SkipsKnownImages:
+		err = s.m.hosted.CheckImage(ctx, s.repo, out.Digest)
+	case err != nil && s.m.hosted.ConfirmLoss(ctx, out.Digest):
 		err = fmt.Errorf("manifest %s is lost: %w", out.Digest, oci.ErrNotFound)
 	}
-	return Manifest{}, err
+	if err != nil {
+		return Manifest{}, err
+	}
+	return out, nil
 }
 
 // readManifest resolves and fetches the manifest. If only the fetch fails, the result still has its digest. The error

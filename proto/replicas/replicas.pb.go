@@ -510,6 +510,7 @@ func (x *VerifyRequest) GetSpot() bool {
 type VerifyReply struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Intact        bool                   `protobuf:"varint,1,opt,name=intact,proto3" json:"intact,omitempty"`
+	Unreadable    bool                   `protobuf:"varint,2,opt,name=unreadable,proto3" json:"unreadable,omitempty"` // the copy has recently become unreadable, and may recover
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -547,6 +548,13 @@ func (*VerifyReply) Descriptor() ([]byte, []int) {
 func (x *VerifyReply) GetIntact() bool {
 	if x != nil {
 		return x.Intact
+	}
+	return false
+}
+
+func (x *VerifyReply) GetUnreadable() bool {
+	if x != nil {
+		return x.Unreadable
 	}
 	return false
 }
@@ -674,6 +682,7 @@ func (x *CollectReply) GetKept() int64 {
 type ConfirmLossRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Digest        string                 `protobuf:"bytes,1,opt,name=digest,proto3" json:"digest,omitempty"`
+	Repository    string                 `protobuf:"bytes,2,opt,name=repository,proto3" json:"repository,omitempty"` // if set, the request also covers everything that this manifest references there
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -715,9 +724,17 @@ func (x *ConfirmLossRequest) GetDigest() string {
 	return ""
 }
 
+func (x *ConfirmLossRequest) GetRepository() string {
+	if x != nil {
+		return x.Repository
+	}
+	return ""
+}
+
 type ConfirmLossReply struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Lost          bool                   `protobuf:"varint,1,opt,name=lost,proto3" json:"lost,omitempty"` // false if in doubt
+	Lost          bool                   `protobuf:"varint,1,opt,name=lost,proto3" json:"lost,omitempty"`               // false if in doubt
+	Unavailable   bool                   `protobuf:"varint,2,opt,name=unavailable,proto3" json:"unavailable,omitempty"` // only with a repository: no live server has one of the parts
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -755,6 +772,13 @@ func (*ConfirmLossReply) Descriptor() ([]byte, []int) {
 func (x *ConfirmLossReply) GetLost() bool {
 	if x != nil {
 		return x.Lost
+	}
+	return false
+}
+
+func (x *ConfirmLossReply) GetUnavailable() bool {
+	if x != nil {
+		return x.Unavailable
 	}
 	return false
 }
@@ -863,9 +887,12 @@ const file_proto_replicas_replicas_proto_rawDesc = "" +
 	"\acontent\x18\x01 \x01(\fR\acontent\";\n" +
 	"\rVerifyRequest\x12\x16\n" +
 	"\x06digest\x18\x01 \x01(\tR\x06digest\x12\x12\n" +
-	"\x04spot\x18\x02 \x01(\bR\x04spot\"%\n" +
+	"\x04spot\x18\x02 \x01(\bR\x04spot\"E\n" +
 	"\vVerifyReply\x12\x16\n" +
-	"\x06intact\x18\x01 \x01(\bR\x06intact\"E\n" +
+	"\x06intact\x18\x01 \x01(\bR\x06intact\x12\x1e\n" +
+	"\n" +
+	"unreadable\x18\x02 \x01(\bR\n" +
+	"unreadable\"E\n" +
 	"\x0eCollectRequest\x12\x17\n" +
 	"\adry_run\x18\x01 \x01(\bR\x06dryRun\x12\x1a\n" +
 	"\bunlinked\x18\x02 \x03(\tR\bunlinked\"d\n" +
@@ -873,11 +900,15 @@ const file_proto_replicas_replicas_proto_rawDesc = "" +
 	"\x05blobs\x18\x01 \x01(\x03R\x05blobs\x12\x14\n" +
 	"\x05bytes\x18\x02 \x01(\x03R\x05bytes\x12\x14\n" +
 	"\x05young\x18\x03 \x01(\x03R\x05young\x12\x12\n" +
-	"\x04kept\x18\x04 \x01(\x03R\x04kept\",\n" +
+	"\x04kept\x18\x04 \x01(\x03R\x04kept\"L\n" +
 	"\x12ConfirmLossRequest\x12\x16\n" +
-	"\x06digest\x18\x01 \x01(\tR\x06digest\"&\n" +
+	"\x06digest\x18\x01 \x01(\tR\x06digest\x12\x1e\n" +
+	"\n" +
+	"repository\x18\x02 \x01(\tR\n" +
+	"repository\"H\n" +
 	"\x10ConfirmLossReply\x12\x12\n" +
-	"\x04lost\x18\x01 \x01(\bR\x04lost2\xeb\x04\n" +
+	"\x04lost\x18\x01 \x01(\bR\x04lost\x12 \n" +
+	"\vunavailable\x18\x02 \x01(\bR\vunavailable2\xeb\x04\n" +
 	"\bReplicas\x12F\n" +
 	"\x04List\x12\x1e.pullonce.replicas.ListRequest\x1a\x1c.pullonce.replicas.ListReply0\x01\x12D\n" +
 	"\x04Keep\x12\x1e.pullonce.replicas.KeepRequest\x1a\x1c.pullonce.replicas.KeepReply\x12A\n" +

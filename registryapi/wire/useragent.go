@@ -20,3 +20,11 @@ var engineProducts = []string{"docker/", "containerd/", "containers/", "podman/"
 func IsEngine(userAgent string) bool {
 	return slices.ContainsFunc(engineProducts, func(product string) bool { return strings.HasPrefix(userAgent, product) })
 }
+
+// SkipsKnownImages reports whether a User-Agent header identifies a client that ends a push, without checking the
+// layers, if the registry has the manifest. crane and ko use go-containerregistry.
+func SkipsKnownImages(userAgent string) bool {
+	hasPrefix := func(prefix string) bool { return strings.HasPrefix(userAgent, prefix) }
+	return strings.Contains(userAgent, "go-containerregistry") ||
+		slices.ContainsFunc([]string{"kaniko/", "oras", "regclient/"}, hasPrefix)
+}

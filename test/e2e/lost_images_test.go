@@ -162,7 +162,6 @@ func TestLostImagesRunbook(t *testing.T) {
 	must(err)
 	_, err = docker.CLI(w.ctx, "push", local+":docker")
 	must(err)
-	must(step(3, "image rm", app+"@"+digests["same"]))
 	must(push(agentHost, "same", "same"))
 
 	// The two replaced images, the untagged image and the later import are still lost.

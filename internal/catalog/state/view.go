@@ -2,6 +2,7 @@ package state
 
 import (
 	"iter"
+	"slices"
 	"strings"
 	"time"
 
@@ -119,6 +120,27 @@ func (v View) Manifests(repository string) iter.Seq[*Manifest] {
 			}
 		}
 	}
+}
+
+// Parts returns the manifests and blobs that the farm stores for manifest d in the given repository, including d. It
+// omits a layer with an external URL unless that layer was pushed too.
+func (v View) Parts(repository string, d oci.Digest) []oci.Digest {
+	parts := []oci.Digest{d}
+	seen := map[oci.Digest]bool{d: true}
+	for i := 0; i < len(parts); i++ {
+		m, ok := v.Manifest(repository, parts[i])
+		if !ok {
+			continue
+		}
+
+		for _, part := range m.Blobs {
+			if !seen[part] {
+				seen[part] = true
+				parts = append(parts, part)
+			}
+		}
+	}
+	return slices.DeleteFunc(parts, func(part oci.Digest) bool { return !v.Holds(part) })
 }
 
 // RepoLink returns the link between the repository and blob d, and reports whether it exists.

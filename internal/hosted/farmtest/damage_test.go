@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"net/http"
 	"os"
+	"syscall"
 	"testing"
 	"time"
 
@@ -56,6 +57,30 @@ func (p pushedLayer) wantIntact(when string) {
 			p.app.T.Errorf("%s: the layer on %s is damaged or missing (%v); want an intact copy", when, n.Name(), err)
 		}
 	}
+}
+
+// While its disk fails, the server must not report the image as deleted, or a pipeline could overwrite it (P5, P18).
+func TestReadErrorsAtStartLoseNoImage(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		p := pushLayer(t, testfarm.Options{Servers: 1})
+		server := p.Nodes[0]
+
+		server.Stop()
+		server.Disk.FailReads(syscall.EIO)
+		server.Start()
+		time.Sleep(5 * time.Second)
+		if err := p.app.Pull("1"); err == nil {
+			t.Fatal("pull from a failing disk succeeded; want an error")
+		}
+		if r := p.app.Do(http.MethodHead, "/manifests/1", nil); r.Status != http.StatusServiceUnavailable {
+			t.Errorf("HEAD manifest on a failing disk = %d; want 503", r.Status)
+		}
+
+		server.Disk.Repair()
+		time.Sleep(15 * time.Second)
+		testfarm.NoError(t, p.app.Pull("1"))
+		p.wantIntact("after the disk has recovered")
+	})
 }
 
 // No read has found the damage before the good copy arrives.

@@ -63,6 +63,8 @@ func (c content) Index() uint64                 { return c.index }
 func (c content) Digests() iter.Seq[oci.Digest] { return slices.Values(c.digests) }
 func (c content) Holds(d oci.Digest) bool       { return slices.Contains(c.digests, d) }
 
+func (content) Parts(_ string, d oci.Digest) []oci.Digest { return []oci.Digest{d} }
+
 // withFarm starts n servers named s1, s2 and so on, waits until they are ready, and runs test.
 func withFarm(t *testing.T, n int, tune func(*Config), test func(*testing.T, *farm)) {
 	t.Helper()

@@ -40,6 +40,8 @@ type Content interface {
 	// Digests yields all blobs and manifests that have a repository link.
 	Digests() iter.Seq[oci.Digest]
 	Holds(d oci.Digest) bool
+	// Parts returns manifest d of the repository, and the manifests and blobs that it references.
+	Parts(repository string, d oci.Digest) []oci.Digest
 }
 
 // Deps holds the dependencies of a Replicator. All are required.

@@ -90,7 +90,7 @@ func (s *service) ConfirmLoss(
 	if err != nil {
 		return nil, status.Error(codes.InvalidArgument, err.Error())
 	}
-	return &replicaspb.ConfirmLossReply{Lost: s.r.confirmLoss(ctx, d)}, nil
+	return s.r.assess(ctx, q.GetRepository(), d), nil
 }
 
 func parseDigests(texts []string) ([]oci.Digest, error) {

@@ -68,10 +68,15 @@ func (s *service) Verify(ctx context.Context, q *replicaspb.VerifyRequest) (*rep
 	if err != nil {
 		return nil, status.Error(codes.InvalidArgument, err.Error())
 	}
+
+	reply := &replicaspb.VerifyReply{}
 	if q.GetSpot() {
-		return &replicaspb.VerifyReply{Intact: s.r.local.spotCheck(ctx, d)}, nil
+		reply.Intact = s.r.local.spotCheck(ctx, d)
+	} else {
+		reply.Intact = s.r.local.store.Verify(ctx, d) == nil
 	}
-	return &replicaspb.VerifyReply{Intact: s.r.local.store.Verify(ctx, d) == nil}, nil
+	reply.Unreadable = s.r.mayRecover(d)
+	return reply, nil
 }
 
 // verify asks a server to check its copy of a blob, and allows it the time to read size bytes.
@@ -90,7 +95,7 @@ func (p *peers) verify(
 // verifyReplica returns oci.ErrNotFound unless a server's replica of d, which has the given size, is intact.
 func (p *peers) verifyReplica(ctx context.Context, on member.Member, d oci.Digest, size int64) error {
 	reply, err := p.verify(ctx, on, &replicaspb.VerifyRequest{Digest: d.String()}, size)
-	if status.Code(err) == codes.Unimplemented { // the server runs the previous release
+	if isFromPreviousRelease(err) {
 		return nil
 	}
 	if err == nil && !reply.GetIntact() {
@@ -98,3 +103,6 @@ func (p *peers) verifyReplica(ctx context.Context, on member.Member, d oci.Diges
 	}
 	return err
 }
+
+// isFromPreviousRelease reports whether err comes from a server that cannot verify its replicas on request.
+func isFromPreviousRelease(err error) bool { return status.Code(err) == codes.Unimplemented }
