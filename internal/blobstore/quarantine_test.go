@@ -68,6 +68,7 @@ func TestQuarantineWhileMetadataIsUnreadable(t *testing.T) {
 		s := openDir(t, dir, func(c *blobstore.Config) { c.MaxBytes = mebi })
 		defer runStore(t, s)()
 		time.Sleep(time.Minute)
+		synctest.Wait() // keeps the store from looking for the file between the next two steps
 
 		if err := errors.Join(s.DeleteCached(d), os.Remove(file), os.Rename(file+".saved", file)); err != nil {
 			t.Fatal(err)
