@@ -30,5 +30,8 @@ var (
 	ErrClosed = errors.New("closed")
 )
 
+// IsFull reports whether an upload failed with err for lack of space, rather than because the disk is faulty.
+func IsFull(err error) bool { return upload.IsFull(err) }
+
 // A LockedError reports that another process has locked the store's directory.
 type LockedError = disk.LockedError

@@ -35,13 +35,18 @@ func nameOf(storage oci.Repository) oci.Repository {
 // StoreBlob stores blob d on this server without adding it to a repository. The caller must call AddStoredBlob within
 // Config.Grace, or the blob may be garbage collected. StoreBlob returns an *oci.MismatchError if content does not match
 // d.
-func (r *Registry) StoreBlob(ctx context.Context, d oci.Digest, content io.Reader) error {
-	return r.storeBlob(ctx, d, content, blobstore.Origin{Hosted: true})
+func (r *Registry) StoreBlob(ctx context.Context, d oci.Digest, size int64, content io.Reader) error {
+	return r.storeBlob(ctx, d, size, content, blobstore.Origin{Hosted: true})
 }
 
-func (r *Registry) storeBlob(ctx context.Context, d oci.Digest, content io.Reader, origin blobstore.Origin) error {
+func (r *Registry) storeBlob(
+	ctx context.Context, d oci.Digest, size int64, content io.Reader, origin blobstore.Origin,
+) error {
 	u, err := r.store.StartUpload(r.repository(oci.ImportPaths+"upload"), d.Algorithm())
 	if err != nil {
+		return err
+	}
+	if err := u.Expect(size); err != nil {
 		return err
 	}
 

@@ -78,7 +78,7 @@ func lostError(image oci.Image, missing oci.Digest) error {
 // Repair returns the hosted and imported images whose files were all offered. After an error, the files that were
 // already restored remain. It must be called on a server.
 func (r *Registry) Repair(
-	ctx context.Context, read func(offer func(oci.Digest, io.Reader) error) error,
+	ctx context.Context, read func(offer func(d oci.Digest, size int64, content io.Reader) error) error,
 ) ([]oci.Image, error) {
 	v, err := r.catalog.Latest(ctx)
 	if err != nil {
@@ -95,11 +95,12 @@ func (r *Registry) Repair(
 	var copies errgroup.Group
 	copies.SetLimit(parallelRepairs)
 	restored := map[oci.Digest]bool{}
-	err = read(func(d oci.Digest, content io.Reader) error {
+	err = read(func(d oci.Digest, size int64, content io.Reader) error {
 		if !v.Holds(d) {
 			return nil
 		}
-		if err := r.storeBlob(ctx, d, content, blobstore.Origin{MediaType: mediaTypes[d], Hosted: true}); err != nil {
+		origin := blobstore.Origin{MediaType: mediaTypes[d], Hosted: true}
+		if err := r.storeBlob(ctx, d, size, content, origin); err != nil {
 			return err
 		}
 

@@ -9,6 +9,7 @@ import (
 
 	"github.com/pullonce/pullonce/internal/blobstore"
 	"github.com/pullonce/pullonce/internal/catalog"
+	"github.com/pullonce/pullonce/internal/hosted/replicas"
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
@@ -25,12 +26,14 @@ type Upload interface {
 	ID() string
 	// Offset returns the number of bytes received.
 	Offset() int64
+	// Expect announces that n more bytes will arrive. If they cannot fit, it fails like Append.
+	Expect(n int64) error
 	// Append copies r to the upload and returns the number of bytes stored, even on error. Errors include
 	// oci.ErrTooLarge, blobstore.ErrNotStored (disk full) and errors from r. An upload that does not fit is discarded.
 	Append(ctx context.Context, r io.Reader) (int64, error)
 	// Commit stores the upload as blob d. It returns once the blob is on disk on enough servers and linked to the
 	// repository. Errors include *oci.MismatchError, replicas.ErrTooFew and catalog.ErrNoQuorum. A failed Commit may be
-	// retried.
+	// retried, unless it returned replicas.ErrNoRoom.
 	Commit(ctx context.Context, d oci.Digest) error
 	// Cancel discards the upload and its data.
 	Cancel() error
@@ -85,17 +88,26 @@ type receivingUpload struct {
 
 // Commit stores and replicates the blob, and adds it to the upload's repository. It returns an *oci.MismatchError if
 // the data does not match d. If it fails with replicas.ErrTooFew or catalog.ErrNoQuorum, the blob stays on this node
-// and the commit can be retried through OpenUpload.
+// and the commit can be retried through OpenUpload. If the other servers have no room, a new blob is deleted instead,
+// because it would take up space until the next garbage collection.
 func (u *receivingUpload) Commit(ctx context.Context, d oci.Digest) error {
 	r := u.registry
 	id := u.ID()
 	b := receivedBlob{u.Repository(), d, u.Offset()}
 	r.replicas.MarkUsed(d) // protect any existing replica from garbage collection
+	old, _ := r.store.Stat(d)
+	isNew := !old.Hosted && !r.store.IsQuarantined(d)
 	if err := u.Upload.Commit(ctx, d, blobstore.Origin{Hosted: true}); err != nil {
 		return err
 	}
 	r.unpublished.Set(id, b)
-	return r.publish(ctx, id, b)
+
+	err := r.publish(ctx, id, b)
+	if errors.Is(err, replicas.ErrNoRoom) && isNew {
+		r.unpublished.Remove(id)
+		return errors.Join(err, r.replicas.Discard(d))
+	}
+	return err
 }
 
 // A receivedBlob identifies a pushed blob that is fully stored on this node.
@@ -118,6 +130,9 @@ func (u *receivedUpload) ID() string { return u.id }
 
 // Offset implements Upload.
 func (u *receivedUpload) Offset() int64 { return u.size }
+
+// Expect implements Upload. The blob needs no more space.
+func (u *receivedUpload) Expect(int64) error { return nil }
 
 // Append implements Upload. The blob is already stored and verified, so Append discards the data that the client
 // resends when it retries a request. It fails if r is longer than the blob.

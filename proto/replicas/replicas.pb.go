@@ -215,7 +215,8 @@ type Part struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Head          *Part_Head             `protobuf:"bytes,1,opt,name=head,proto3" json:"head,omitempty"`
 	Digest        string                 `protobuf:"bytes,2,opt,name=digest,proto3" json:"digest,omitempty"`
-	Data          []byte                 `protobuf:"bytes,15,opt,name=data,proto3" json:"data,omitempty"` // must be last, to avoid copying; see package bulk
+	Expected      int64                  `protobuf:"varint,3,opt,name=expected,proto3" json:"expected,omitempty"` // while the client is still uploading: the size in bytes that it has announced so far
+	Data          []byte                 `protobuf:"bytes,15,opt,name=data,proto3" json:"data,omitempty"`         // must be last, to avoid copying; see package bulk
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -262,6 +263,13 @@ func (x *Part) GetDigest() string {
 		return x.Digest
 	}
 	return ""
+}
+
+func (x *Part) GetExpected() int64 {
+	if x != nil {
+		return x.Expected
+	}
+	return 0
 }
 
 func (x *Part) GetData() []byte {
@@ -864,10 +872,11 @@ const file_proto_replicas_replicas_proto_rawDesc = "" +
 	"\vKeepRequest\x12\x18\n" +
 	"\adigests\x18\x01 \x03(\tR\adigests\"\x1f\n" +
 	"\tKeepReply\x12\x12\n" +
-	"\x04kept\x18\x01 \x03(\bR\x04kept\"\xd5\x01\n" +
+	"\x04kept\x18\x01 \x03(\bR\x04kept\"\xf1\x01\n" +
 	"\x04Part\x120\n" +
 	"\x04head\x18\x01 \x01(\v2\x1c.pullonce.replicas.Part.HeadR\x04head\x12\x16\n" +
-	"\x06digest\x18\x02 \x01(\tR\x06digest\x12\x12\n" +
+	"\x06digest\x18\x02 \x01(\tR\x06digest\x12\x1a\n" +
+	"\bexpected\x18\x03 \x01(\x03R\bexpected\x12\x12\n" +
 	"\x04data\x18\x0f \x01(\fR\x04data\x1ao\n" +
 	"\x04Head\x12\x16\n" +
 	"\x06digest\x18\x01 \x01(\tR\x06digest\x12\x12\n" +

@@ -32,6 +32,7 @@ type Disk struct {
 	readTime  time.Duration
 	readErr   error
 	free      int64 // set by SetFree; 0 means the default
+	size      int64 // set by Resize; 0 means that files use no space
 	isFull    bool
 	unsynced  map[string][]extent // keyed by file path
 }
@@ -83,7 +84,7 @@ func (d *Disk) Fill() {
 	d.isFull = true
 }
 
-// Repair clears all faults. It does not undo SetFree.
+// Repair clears all faults. It does not undo SetFree or Resize.
 func (d *Disk) Repair() {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -125,13 +126,35 @@ func (d *Disk) Open(root *os.Root, name string, flag int) (*os.File, error) {
 }
 
 // Free implements disk.Syscalls.
-func (d *Disk) Free(string) (int64, error) {
+func (d *Disk) Free(dir string) (int64, error) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	if d.isFull {
 		return 0, nil
 	}
+	if d.size > 0 {
+		return max(0, d.size-blobBytes(dir)), nil
+	}
 	return cmp.Or(d.free, Size/5*4), nil
+}
+
+// Resize makes the disk report size bytes as free, less the current size of the blobs and uploads on it.
+func (d *Disk) Resize(size int64) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	d.size = size
+}
+
+func blobBytes(dir string) (sum int64) {
+	for _, pattern := range []string{"blobs/*/*/*", "partial/*", "uploads/*"} {
+		files, _ := filepath.Glob(filepath.Join(dir, pattern))
+		for _, file := range files {
+			if info, err := os.Stat(file); err == nil {
+				sum += info.Size()
+			}
+		}
+	}
+	return sum
 }
 
 // SetFree sets the free space that the disk reports. Later writes do not change the value.

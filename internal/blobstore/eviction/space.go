@@ -251,11 +251,34 @@ func (s *Space) LastOversize() int64 {
 // ReserveHosted is like Reserve, but for hosted blobs and uploads. It also fails if the reservation would exceed
 // Config.MaxHosted.
 func (s *Space) ReserveHosted(need int64) (release func(), err error) {
-	if limit := s.cfg.MaxHosted; limit > 0 && s.usage().Hosted+s.hosted.Load()+need > limit {
-		return func() {}, fmt.Errorf("storing %d more bytes would exceed the %d-byte limit for hosted blobs",
-			need, limit)
+	if err := s.checkHostedLimit(need); err != nil {
+		return func() {}, err
 	}
 	return s.reserve(&s.hosted, need, oci.Digest{}, func() int64 { return s.shortage(s.usage(), s.cfg.MinFreeHosted) })
+}
+
+// CheckHosted returns an error if need more bytes of hosted data would not fit even after eviction. It reserves and
+// evicts nothing.
+func (s *Space) CheckHosted(need int64) error {
+	if err := s.checkHostedLimit(need); err != nil {
+		return err
+	}
+
+	over := s.shortage(s.usage(), s.cfg.MinFreeHosted+need)
+	if over > 0 {
+		over -= sizeOf(s.candidates(oci.Digest{}))
+	}
+	if over > 0 {
+		return noSpace(need, over)
+	}
+	return nil
+}
+
+func (s *Space) checkHostedLimit(need int64) error {
+	if limit := s.cfg.MaxHosted; limit > 0 && s.usage().Hosted+s.hosted.Load()+need > limit {
+		return fmt.Errorf("storing %d more bytes would exceed the %d-byte limit for hosted blobs", need, limit)
+	}
+	return nil
 }
 
 // reserve adds need to counter, calls excess to find out how many bytes must be freed, and evicts blobs to free them.
@@ -281,9 +304,13 @@ func (s *Space) reserve(
 
 	if over > 0 {
 		release()
-		return func() {}, fmt.Errorf("no space for a blob of %s (another %s is needed)", size(need), size(over))
+		return func() {}, noSpace(need, over)
 	}
 	return release, nil
+}
+
+func noSpace(need, missing int64) error {
+	return fmt.Errorf("no space for a blob of %s (another %s is needed)", size(need), size(missing))
 }
 
 func size(bytes int64) string { return humanize.IBytes(uint64(bytes)) }

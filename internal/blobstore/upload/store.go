@@ -53,6 +53,7 @@ type Config struct {
 // A reserver reserves disk space for uploads. It is implemented by eviction.Space.
 type reserver interface {
 	ReserveHosted(need int64) (release func(), err error)
+	CheckHosted(need int64) error
 	ReclaimIfFull(cause error, keep oci.Digest) (retry bool)
 }
 
@@ -82,6 +83,7 @@ type session struct {
 	held     bool // currently open
 	written  int64
 	reserved int64
+	expected int64 // minimum final size, from Upload.Expect
 	lastUse  time.Time
 
 	algorithm string        // used to hash incoming data
@@ -254,6 +256,11 @@ func (us *Store) setDigest(se *session, d oci.Digest) {
 	se.notify()
 }
 
+// isIdle reports whether the session has been closed for longer than limit. The caller must hold Store.mu.
+func (se *session) isIdle(limit time.Duration) bool {
+	return !se.held && time.Since(se.lastUse) > limit
+}
+
 // notify wakes all waiting Followers. The caller must hold Store.mu.
 func (se *session) notify() {
 	if se.changed != nil {
@@ -324,7 +331,7 @@ func (us *Store) removeIdle(limit time.Duration) {
 	us.mu.Lock()
 	var old []*session
 	for _, se := range us.sessions {
-		if !se.held && time.Since(se.lastUse) > limit {
+		if se.isIdle(limit) {
 			se.held = true
 			old = append(old, se)
 		}

@@ -102,9 +102,12 @@ func (u *Upload) Append(ctx context.Context, r io.Reader) (int64, error) {
 	return max(0, u.Offset()-begin), u.wrap("append to", err)
 }
 
-func doesNotFit(err error) bool {
+func doesNotFit(err error) bool { return IsFull(err) || errors.Is(err, oci.ErrTooLarge) }
+
+// IsFull reports whether an upload failed with err because there is no room for hosted data.
+func IsFull(err error) bool {
 	_, isUnreserved := errors.AsType[reserveError](err)
-	return isUnreserved || disk.Full(err) || errors.Is(err, oci.ErrTooLarge)
+	return isUnreserved || disk.Full(err)
 }
 
 // copyFrom appends data from r until EOF, hashing it concurrently and saving the state periodically.

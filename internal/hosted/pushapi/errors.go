@@ -47,6 +47,11 @@ var pushFailures = []struct {
 	},
 	{blobstore.ErrTooManyUploads, busy},
 	{blobstore.ErrBusy, busy},
+	{
+		replicas.ErrNoRoom,
+		wire.NewError(http.StatusInsufficientStorage, wire.CodeUnavailable,
+			"too few servers have space left for hosted content: check their hosted.max_size and hosted.min_free settings"),
+	},
 	{replicas.ErrTooFew, tooFewReplicas},
 	{
 		relay.ErrNoServer, &wire.Error{

@@ -43,7 +43,7 @@ func (h *Handler) startUpload(w http.ResponseWriter, r *http.Request, p push) er
 		return h.respondUploadState(w, p.Request, http.StatusAccepted, u.ID(), 0)
 	}
 
-	_, err = u.Append(r.Context(), p.body)
+	_, err = appendExpecting(r, u, p.body, r.ContentLength)
 	if err == nil {
 		err = h.commit(r, u, p)
 	}
@@ -213,7 +213,7 @@ func (h *Handler) appendBody(w http.ResponseWriter, r *http.Request, p push, u h
 		length = n
 	}
 
-	n, err := u.Append(r.Context(), source)
+	n, err := appendExpecting(r, u, source, max(length, r.ContentLength))
 	if err != nil || length < 0 {
 		return err
 	}
@@ -230,6 +230,16 @@ func (h *Handler) appendBody(w http.ResponseWriter, r *http.Request, p push, u h
 	}
 
 	return nil
+}
+
+// appendExpecting appends source to u. If its size in bytes is known and cannot fit, it fails without reading any data.
+func appendExpecting(r *http.Request, u hosted.Upload, source io.Reader, size int64) (int64, error) {
+	if size > 0 {
+		if err := u.Expect(size); err != nil {
+			return 0, err
+		}
+	}
+	return u.Append(r.Context(), source)
 }
 
 // parseContentRange parses a range in OCI format ("first-last") or RFC 9110 format ("bytes first-last/size") and

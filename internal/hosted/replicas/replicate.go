@@ -9,6 +9,9 @@ import (
 	"sync"
 	"time"
 
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
@@ -22,6 +25,19 @@ const (
 
 // ErrTooFew means that too few servers have confirmed a replica.
 var ErrTooFew = errors.New("too few servers have a replica of the content")
+
+// ErrNoRoom accompanies ErrTooFew if a retry is futile, because too many servers lack the space for the blob.
+var ErrNoRoom = errors.New("too few servers have space for the content")
+
+// Discard deletes this server's copy of a new blob that Replicate has rejected with ErrNoRoom. It keeps a blob that the
+// catalog lists.
+func (r *Replicator) Discard(d oci.Digest) error {
+	if r.catalog.Local().Holds(d) {
+		return nil
+	}
+	_, err := r.local.remove(d, time.Now(), false)
+	return err
+}
 
 // MarkUsed records that blob d is being pushed to this server. This protects any existing replica of d from garbage
 // collection during the push.
@@ -89,7 +105,8 @@ func (r *Replicator) replicateTo(ctx context.Context, blob delivery, candidates 
 
 	began := time.Now()
 	results := make(chan error, len(candidates))
-	var stored, running int
+	spare := max(0, len(candidates)-required) // how many candidates may fail
+	var stored, running, full int
 	var errs []error
 	var grace <-chan time.Time
 
@@ -115,6 +132,9 @@ func (r *Replicator) replicateTo(ctx context.Context, blob delivery, candidates 
 			return context.Cause(ctx)
 		case err := <-results:
 			running--
+			if isFull(err) {
+				full++
+			}
 			if err != nil {
 				errs = append(errs, err)
 			} else {
@@ -123,11 +143,19 @@ func (r *Replicator) replicateTo(ctx context.Context, blob delivery, candidates 
 		}
 	}
 
-	if stored < required {
-		return errors.Join(fmt.Errorf("%w: %d of %d", ErrTooFew, stored, required), errors.Join(errs...))
+	if stored >= required {
+		return nil
 	}
-	return nil
+
+	tooFew := errors.Join(fmt.Errorf("%w: %d of %d", ErrTooFew, stored, required), errors.Join(errs...))
+	if full > spare {
+		return errors.Join(ErrNoRoom, tooFew)
+	}
+	return tooFew
 }
+
+// isFull reports whether err comes from a server that has no space for a blob.
+func isFull(err error) bool { return status.Code(err) == codes.ResourceExhausted }
 
 // isNeeded reports whether to send a blob to s, given how many other servers have it or are receiving it.
 func (r *Replicator) isNeeded(s *server, others, required int) bool {

@@ -8,6 +8,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"github.com/pullonce/pullonce/internal/blobstore"
 	"github.com/pullonce/pullonce/internal/oci"
 	replicaspb "github.com/pullonce/pullonce/proto/replicas"
 )
@@ -52,7 +53,11 @@ func (s *service) Keep(_ context.Context, q *replicaspb.KeepRequest) (*replicasp
 
 // Store receives one blob.
 func (s *service) Store(stream grpc.ClientStreamingServer[replicaspb.Part, replicaspb.StoreReply]) error {
-	if err := s.r.local.receive(stream.Context(), stream.RecvMsg); err != nil {
+	err := s.r.local.receive(stream.Context(), stream.RecvMsg)
+	if blobstore.IsFull(err) {
+		return status.Error(codes.ResourceExhausted, err.Error())
+	}
+	if err != nil {
 		return status.Error(codes.Aborted, err.Error())
 	}
 	return stream.SendAndClose(&replicaspb.StoreReply{})

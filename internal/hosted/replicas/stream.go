@@ -23,6 +23,8 @@ type source interface {
 	Read(ctx context.Context, buf []byte) (int, error)
 	// Digest returns the digest of the blob, once Read has returned io.EOF.
 	Digest() oci.Digest
+	// Expected returns the size in bytes that the blob is known to reach, or 0.
+	Expected() int64
 }
 
 // A blobSource reads a stored blob. It checks each piece first, so that this server stops offering a damaged replica.
@@ -53,6 +55,9 @@ func (s *blobSource) Read(ctx context.Context, buf []byte) (int, error) {
 	s.offset += n
 	return int(n), nil
 }
+
+// Expected implements source. The header already has the size.
+func (*blobSource) Expected() int64 { return 0 }
 
 // read opens blob d and calls f with its header and content. For isFresh, see blobSource.
 func (l *localBlobs) read(d oci.Digest, isFresh bool, f func(*replicaspb.Part_Head, source) error) error {
@@ -105,7 +110,7 @@ func sendParts(
 		*buf = (*buf)[:n]
 		// gRPC returns the buffer to the pool after sending it.
 		err = send(&bulk.Message{
-			Head: &replicaspb.Part{},
+			Head: &replicaspb.Part{Expected: from.Expected()},
 			Data: mem.BufferSlice{mem.NewBuffer(buf, pool)},
 		})
 		if err != nil {
@@ -134,7 +139,20 @@ func (l *localBlobs) receive(ctx context.Context, recv func(any) error) error {
 	defer func() { _ = upload.Close() }() // discards uncommitted data
 
 	last := &replicaspb.Part{}
-	err = upload.AppendChunks(ctx, func(context.Context) (blobstore.Chunk, error) { return nextChunk(recv, last) })
+	var expected int64
+	err = upload.AppendChunks(ctx, func(context.Context) (blobstore.Chunk, error) {
+		chunk, err := nextChunk(recv, last)
+		if err != nil || last.GetExpected() <= expected {
+			return chunk, err
+		}
+
+		expected = last.GetExpected()
+		if err := upload.Expect(expected - upload.Offset()); err != nil {
+			chunk.Free()
+			return blobstore.Chunk{}, err
+		}
+		return chunk, nil
+	})
 	if err != nil {
 		return err
 	}

@@ -83,7 +83,7 @@ func (im *Import) Run(ctx context.Context, r io.Reader) ([]oci.Image, error) {
 
 	entries, err := readLayout(r, func(d oci.Digest, size int64, content io.Reader) error {
 		im.sizes[d] = size
-		return describeDamage(d, im.Registry.StoreBlob(ctx, d, content))
+		return describeDamage(d, im.Registry.StoreBlob(ctx, d, size, content))
 	})
 	if err != nil {
 		return nil, err
@@ -119,9 +119,9 @@ func (im *Import) IsPrivate() bool { return im.isPrivate }
 // Repair reads the archive from r, and restores the files that the farm's catalog lists. It ignores the names in the
 // archive, and returns the farm's images that the archive contains in full. See hosted.Registry.Repair.
 func Repair(ctx context.Context, registry *hosted.Registry, r io.Reader) ([]oci.Image, error) {
-	return registry.Repair(ctx, func(offer func(oci.Digest, io.Reader) error) error {
-		_, err := readLayout(r, func(d oci.Digest, _ int64, content io.Reader) error {
-			return describeDamage(d, offer(d, content))
+	return registry.Repair(ctx, func(offer func(oci.Digest, int64, io.Reader) error) error {
+		_, err := readLayout(r, func(d oci.Digest, size int64, content io.Reader) error {
+			return describeDamage(d, offer(d, size, content))
 		})
 		return err
 	})
