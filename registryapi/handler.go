@@ -31,6 +31,7 @@ type Handler struct {
 	registry           Registry
 	hosts              hostFilter
 	probes             *lru.Cache[oci.Repository, struct{}] // recently received probes; see serveProbe
+	bodies             wire.Budget
 	metrics            *metrics
 	log                *slog.Logger
 	unknownUpstreamLog *rate.Limiter // limits warnings about upstreams that are not configured

@@ -16,7 +16,7 @@ func (h *Handler) tags(w *response, r *http.Request, q wire.Request) error {
 		return err
 	}
 	if q.Query.N != "" && n == 0 { // the specification requires an empty list for n=0
-		return wire.WriteJSON(w, "application/json", wire.TagList(q.Name, []string{}))
+		return h.bodies.WriteJSON(w, "application/json", wire.TagList(q.Name, []string{}))
 	}
 
 	ctx, cancel := h.untilFirstByte(w, r)
@@ -32,7 +32,7 @@ func (h *Handler) tags(w *response, r *http.Request, q wire.Request) error {
 	if page.Stale {
 		w.Header()["Warning"] = staleWarning
 	}
-	return wire.WriteJSON(w, "application/json", page.Raw)
+	return h.bodies.WriteJSON(w, "application/json", page.Raw)
 }
 
 // referrers serves an OCI index of the upstream manifests whose subject is q.Digest. Pagination is not supported.
@@ -54,7 +54,7 @@ func (h *Handler) referrers(w *response, r *http.Request, q wire.Request) error 
 	if page.Stale {
 		w.Header()["Warning"] = staleWarning
 	}
-	return wire.WriteJSON(w, oci.MediaTypeOCIIndex, page.Raw)
+	return h.bodies.WriteJSON(w, oci.MediaTypeOCIIndex, page.Raw)
 }
 
 // setLinkHeaderFromUpstream rewrites the upstream's Link header to point to this node, so that clients fetch the next

@@ -35,6 +35,14 @@ func (h *Handler) manifest(w *response, r *http.Request, q wire.Request) error {
 		return fmt.Errorf("manifest %s has %d bytes, expected %d", m.Digest, len(m.Raw), m.Size)
 	}
 
+	if !head {
+		var lease *wire.Lease
+		if m.Raw, lease, err = h.bodies.Send(w, m.Digest, m.Raw); err != nil {
+			return err
+		}
+		defer lease.Release()
+	}
+
 	h.reportCredentials(r, q.Repo)
 	h.recordManifest(w, recorder.Response{Result: pulls.OK, Digest: m.Digest, Manifest: m.Raw})
 

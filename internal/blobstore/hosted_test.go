@@ -5,6 +5,7 @@ import (
 	"os"
 	"slices"
 	"strings"
+	"sync"
 	"syscall"
 	"testing"
 
@@ -114,5 +115,26 @@ func TestHostedBlobListReflectsChanges(t *testing.T) {
 	checkHosted(digests[0], digests[3])
 	if s.HostedChanges() != before+3 {
 		t.Errorf("HostedChanges increased by %d; want 3", s.HostedChanges()-before)
+	}
+}
+
+// Concurrent readers share one copy of even the largest manifest (P4).
+func TestManifestSharedByConcurrentReaders(t *testing.T) {
+	data := blobstoretest.Data(1, oci.MaxManifestBytes)
+	s, _ := reopenWithBlob(t, data, nil, nil)
+
+	var readers sync.WaitGroup
+	copies := make([]*byte, 8)
+	for i := range copies {
+		readers.Go(func() {
+			if _, raw, err := s.Manifest(blobstoretest.Digest(data)); err == nil {
+				copies[i] = &raw[0]
+			}
+		})
+	}
+	readers.Wait()
+
+	if got := slices.Compact(copies); len(got) != 1 || got[0] == nil {
+		t.Errorf("Manifest returned the buffers %v; want one", got)
 	}
 }

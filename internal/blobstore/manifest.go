@@ -14,7 +14,11 @@ import (
 	"github.com/hashicorp/golang-lru/v2/simplelru"
 
 	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/internal/support/iolock"
 )
+
+// largeManifest is the size in bytes above which manifests are read one at a time.
+const largeManifest = 64 << 10
 
 // PutManifest stores a manifest with the media type and repository link given by o. It returns an *oci.MismatchError if
 // raw does not match d, oci.ErrTooLarge if raw is too large, and ErrNotStored if the write fails. After a failed write,
@@ -60,6 +64,14 @@ func (s *Store) Manifest(d oci.Digest) (mediaType string, raw []byte, err error)
 
 	if b.Size() > oci.MaxManifestBytes {
 		return "", nil, fmt.Errorf("manifest %s of %d bytes: %w", d, b.Size(), oci.ErrTooLarge)
+	}
+
+	if b.Size() > largeManifest {
+		s.blobs.manifests.loading.Lock()
+		defer s.blobs.manifests.loading.Unlock()
+		if m := s.blobs.manifests.get(d); m != nil {
+			return m.mediaType, m.raw, nil
+		}
 	}
 
 	raw = make([]byte, b.Size())
@@ -144,6 +156,8 @@ type manifest struct {
 // A manifestCache is an in-memory LRU cache of manifests, limited by total size.
 type manifestCache struct {
 	maxBytes int64
+	// loading is held while a large manifest is read, so that a burst of requests does not allocate a copy for each.
+	loading iolock.Mutex
 
 	mu     sync.Mutex
 	recent simplelru.LRUCache[oci.Digest, *manifest] // an interface, to reduce compile time; see package lru
@@ -167,7 +181,7 @@ func (c *manifestCache) get(d oci.Digest) *manifest {
 // put adds m to the cache and evicts the least recently used manifests if necessary. It ignores a manifest larger than
 // half of the limit.
 func (c *manifestCache) put(m *manifest) {
-	if m.cost() > c.maxBytes/2 {
+	if int64(len(m.raw)) > c.maxBytes/2 {
 		return
 	}
 

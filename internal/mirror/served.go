@@ -63,21 +63,15 @@ type listedBlob struct {
 // record tracks a manifest that was served to a client. If open is true, the manifest is public or shared.
 func (s *servedManifests) record(repo oci.Repository, served Manifest, open bool) {
 	d := served.Digest
-	s.mu.Lock()
-	defer s.mu.Unlock()
-
-	list, _ := s.recent.Get(repo)
 	now := time.Now()
-	kept := make([]recentManifest, 0, len(list)+1)
+	list, _ := s.recent.Get(repo)
 	for _, one := range list {
 		if one.digest == d && one.open == open && now.Sub(one.at) < renewManifestAfter {
 			return
 		}
-		if one.digest != d && now.Sub(one.at) < servedTTL {
-			kept = append(kept, one)
-		}
 	}
 
+	// Parse before locking. Otherwise, a burst of requests would queue here, each with its manifest in memory.
 	m, err := oci.ParseManifest(served.MediaType, served.Raw)
 	if err != nil {
 		return
@@ -99,6 +93,13 @@ func (s *servedManifests) record(repo oci.Repository, served Manifest, open bool
 		})
 	}
 
+	s.mu.Lock()
+	defer s.mu.Unlock()
+
+	list, _ = s.recent.Get(repo)
+	kept := slices.DeleteFunc(slices.Clone(list), func(other recentManifest) bool {
+		return other.digest == d || now.Sub(other.at) >= servedTTL
+	})
 	kept = append(kept, one)
 	s.recent.Set(repo, kept[max(0, len(kept)-maxRecentManifests):])
 }

@@ -6,6 +6,8 @@ import (
 	"net/url"
 	"strconv"
 	"strings"
+
+	"github.com/pullonce/pullonce/internal/oci"
 )
 
 // PageSize parses the "n" query parameter, which limits the number of results. It returns 0 if text is empty.
@@ -41,8 +43,14 @@ func SetLinkHeader(header http.Header, path string, q Query, next url.Values) {
 	header.Set("Link", "<"+path+"?"+strings.ReplaceAll(next.Encode(), "+", "%20")+`>; rel="next"`)
 }
 
-// WriteJSON sends body with status 200. It always returns nil.
-func WriteJSON(w http.ResponseWriter, mediaType string, body []byte) error {
+// WriteJSON sends body with status 200. It returns an error only if b has no room for the body.
+func (b *Budget) WriteJSON(w http.ResponseWriter, mediaType string, body []byte) error {
+	body, lease, err := b.Send(w, oci.Digest{}, body)
+	if err != nil {
+		return err
+	}
+	defer lease.Release()
+
 	w.Header().Set("Content-Type", mediaType)
 	w.Header().Set("Content-Length", strconv.Itoa(len(body)))
 	w.WriteHeader(http.StatusOK)

@@ -44,6 +44,7 @@ type Handler struct {
 	servers     Relay
 	serverID    string // "" on an agent
 	uploadLocks uploadLocks
+	bodies      wire.Budget
 }
 
 // New returns a Handler that uses the timeouts in cfg. serverID is the node's ID on a server, and "" on an agent.

@@ -50,7 +50,7 @@ func (h *Handler) repositoryList(w http.ResponseWriter, r *http.Request, q wire.
 	if err != nil {
 		return err
 	}
-	return wire.WriteJSON(w, "application/json", body)
+	return h.bodies.WriteJSON(w, "application/json", body)
 }
 
 // listVisible returns up to n repository paths that sort after last, skipping any that the client may not list. more
@@ -137,7 +137,7 @@ func (h *Handler) tags(w http.ResponseWriter, r *http.Request, q wire.Request) e
 		tags = []string{} // encode as [] rather than null
 	}
 	setLinkHeaderAfter(w.Header(), r.URL.Path, q.Query, pageOf(n), tags, more)
-	return wire.WriteJSON(w, "application/json", wire.TagList(q.Name, tags))
+	return h.bodies.WriteJSON(w, "application/json", wire.TagList(q.Name, tags))
 }
 
 // referrers serves the referrers API for a hosted repository. As the OCI distribution specification requires, it
@@ -165,7 +165,7 @@ func (h *Handler) referrers(w http.ResponseWriter, r *http.Request, q wire.Reque
 	if q.Query.ArtifactType != "" {
 		w.Header().Set("OCI-Filters-Applied", "artifactType")
 	}
-	return wire.WriteJSON(w, oci.MediaTypeOCIIndex, body)
+	return h.bodies.WriteJSON(w, oci.MediaTypeOCIIndex, body)
 }
 
 func pageOf(n int) int { return min(cmp.Or(n, maxPage), maxPage) }

@@ -1,6 +1,8 @@
 package pushapi
 
 import (
+	"bytes"
+	"errors"
 	"fmt"
 	"io"
 	"net/http"
@@ -22,7 +24,11 @@ func (h *Handler) putManifest(w http.ResponseWriter, r *http.Request, p push) er
 		return wire.BadRequest(wire.CodeTagInvalid, "tag parameters are allowed only when pushing by digest", "tag")
 	}
 
-	raw, err := io.ReadAll(io.LimitReader(p.body, oci.MaxManifestBytes+1))
+	raw, lease, err := h.readManifest(r, p.body)
+	defer lease.Release()
+	if errors.Is(err, errUploadTaken) {
+		return fmt.Errorf("%w: its memory was needed for another manifest", errTooSlow)
+	}
 	if err != nil {
 		return err
 	}
@@ -65,4 +71,27 @@ func (h *Handler) putManifest(w http.ResponseWriter, r *http.Request, p push) er
 	}
 
 	return h.respond(w, http.StatusCreated, p.Location("/manifests/"+m.Digest.String()))
+}
+
+// readManifest reads a manifest, or one byte more than the size limit. The caller must release the Lease, even after an
+// error.
+func (h *Handler) readManifest(r *http.Request, body *requestBody) ([]byte, *wire.Lease, error) {
+	var raw bytes.Buffer
+	size := r.ContentLength
+	if size < 0 {
+		if n, err := raw.ReadFrom(io.LimitReader(body, wire.SmallBody+1)); err != nil || n <= wire.SmallBody {
+			return raw.Bytes(), nil, err
+		}
+		size = oci.MaxManifestBytes
+	}
+
+	lease, err := h.bodies.Receive(size, body.interrupt)
+	if err != nil {
+		return nil, nil, err
+	}
+	defer lease.Received()
+
+	raw.Grow(int(size) - raw.Len() + bytes.MinRead + 1) // avoids doubling the buffer at the end
+	_, err = raw.ReadFrom(io.LimitReader(body, oci.MaxManifestBytes+1-int64(raw.Len())))
+	return raw.Bytes(), lease, err
 }
