@@ -15,7 +15,7 @@ import (
 )
 
 // perform performs a step, and returns an error if the farm refuses it.
-func (w *world) perform(s step) error {
+func (w *world) perform(s step, before view) error {
 	if s.tag != "" {
 		w.tags[s.tag] = true
 	}
@@ -61,6 +61,11 @@ func (w *world) perform(s step) error {
 		_, err = w.server.Admin().ImportImages(w.t.Context(), imageapi.Import{Repair: true}, bytes.NewReader(w.archive))
 	case "restore":
 		w.restore(s)
+	case "readerrors":
+		w.failReads()
+	case "damage":
+		err = w.damage(s, before)
+	case "servers": // see startWorld
 	default:
 		w.t.Fatalf("step %q has an unknown verb", s)
 	}
@@ -71,8 +76,8 @@ func (w *world) request(s step) imageapi.Request {
 	return imageapi.Request{Images: []string{w.reference(s.tag, s.image)}}
 }
 
-// command runs an image command on the server. The farm has no faults, so any error other than a refusal fails the
-// test.
+// command runs an image command on the server. Faults end within their step, so any error other than a refusal fails
+// the test.
 func (w *world) command(c imageapi.Command, q imageapi.Request) (imageapi.Result, error) {
 	r, err := w.server.Admin().RunImageCommand(w.t.Context(), c, q)
 	refusal, isResponse := errors.AsType[*adminapi.Error](err)
@@ -103,7 +108,7 @@ func (w *world) sign(s step) error {
 	}
 
 	signature := fmt.Sprint(image, "/signature", len(w.images))
-	w.name(signature, w.buildPlatform(runtime.GOARCH, false))
+	w.name(signature, w.buildPlatform(runtime.GOARCH, false, layerBytes))
 	w.tags[w.signatureTag(image)] = true
 	return w.push(w.signatureTag(image), signature)
 }
@@ -131,7 +136,7 @@ func (w *world) deploy(reference string) error {
 	return err
 }
 
-// warm preloads an image, and waits until both hosts have it.
+// warm preloads an image, and waits until all hosts have it.
 func (w *world) warm(q imageapi.Request) error {
 	q.TTLSeconds = period.Seconds()
 	q.MinHostsPercent = 100
@@ -241,7 +246,9 @@ func (w *world) restore(s step) {
 	hasImages := w.export() > 0
 
 	w.agent.Stop()
-	w.server.Stop()
+	for _, n := range w.farm.Servers() {
+		n.Stop()
+	}
 	w.startFarm()
 
 	testfarm.RestoreCatalog(w.t, w.farm, adminapi.Restore{Backup: &catalog})

@@ -1,5 +1,6 @@
-// Package hostedmodel tests that clean-ups and restores are safe for deployments of hosted images. It runs random
-// stories of pushes and operators' commands on a farm of one server and one agent, in virtual time and without faults.
+// Package hostedmodel tests that clean-ups, restores and disk faults are safe for deployments of hosted images. It runs
+// random stories of pushes, operators' commands and faults on a farm of one agent and one or three servers, in virtual
+// time.
 //
 // The test does not predict what a step does. It records what clients see before and after each step (view_test.go),
 // and compares the two views (properties_test.go):
@@ -14,6 +15,8 @@
 //  6. An accepted command changes only what it names, and a refused command changes nothing.
 //  7. A signature in a separate repository survives while its image is stored, and always if the image is a base image.
 //  8. The newest keep_digests versions of the newest keep_tags tags survive, even if the tag has been deleted.
+//  9. Read errors and repairable damage change nothing. Afterwards, an emptied agent can pull every stored image, and no
+//     replica of a damaged layer is still damaged.
 //
 // There are three exceptions, which the code marks with their letters:
 //
@@ -29,9 +32,11 @@
 //
 // The images v1, v2 and so on belong to one hosted repository, as do all tags except "base". The tag "base" and the
 // images b1, b2 and so on belong to a repository on Docker Hub, and these images share a layer. An image is built when
-// a story first mentions it. These are the steps (commands_test.go):
+// a story first mentions it. These are the steps (commands_test.go and faults_test.go):
 //
+//	servers            as the first step, use three servers instead of one
 //	push [TAG] IMAGE   push by tag or digest; add "multi" for two platforms, and "onbase" to use the shared layer
+//	push … large       push an image whose layer has three pieces
 //	sign IMAGE         write or replace the image's sha256-….att tag, as cosign 2 does
 //	sign IMAGE apart   push a signature without a tag to a separate repository, as cosign 3 does
 //	import TAG IMAGE   p2pctl image import; add "replace" for --replace
@@ -47,4 +52,7 @@
 //	backup             export all hosted and imported images
 //	repair             p2pctl image import --repair, with the last exported archive
 //	restore            back up the farm, and restore it into a new farm; add "replace" or "repair" for the import
+//	readerrors         restart the servers while their disks return read errors for five seconds
+//	damage IMAGE       damage a different piece of a layer on each server, if it has enough pieces, and restart them
+//	damage … repair    damage the same piece everywhere, and repair it from a backup; implied with one server
 package hostedmodel

@@ -47,13 +47,13 @@ func runStory(t *testing.T, seed uint64, story []step) {
 			}
 		}()
 
-		w := startWorld(t, seed)
+		w := startWorld(t, seed, story)
 		before := w.observe()
 		for i, s := range story {
 			told = append(told, s.String())
 			transcript = append(transcript, fmt.Sprintf("%2d. %s", i+1, s))
 
-			refusal := w.perform(s)
+			refusal := w.perform(s, before)
 			if refusal != nil {
 				transcript[i] += " (refused: " + w.withImageNames(refusal.Error()) + ")"
 			}

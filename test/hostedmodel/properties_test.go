@@ -65,6 +65,11 @@ func without(names []string, name string) []string {
 // check checks all properties that apply to a step.
 func (w *world) check(s step, refusal error, before, after view) {
 	w.checkBlocks(after)
+	if isFault(s) { // property 9
+		w.checkSideEffects(step{}, nil, before, after)
+		w.checkPulls(w.neededImages(s, before, after))
+		return
+	}
 	if s.verb != "prune" && s.verb != "restore" {
 		w.checkOutcome(s, refusal, before, after)
 		w.checkSideEffects(s, refusal, before, after)
@@ -122,12 +127,12 @@ func hasLimits(tag string) bool { return tag != archiveTag && tag != baseTag }
 
 func newest(names []string, n int) []string { return names[max(0, len(names)-n):] }
 
-// neededImages returns the images that must be available after a prune or restore, each with a reason.
+// neededImages returns the images that must be available after a prune, restore or fault, each with a reason.
 func (w *world) neededImages(s step, before, after view) map[string]string {
 	needed := map[string]string{}
-	if s.verb == "restore" {
+	if s.verb == "restore" || isFault(s) {
 		for image := range before.stored {
-			needed[image] = "in the backup"
+			needed[image] = "stored"
 		}
 	}
 

@@ -23,6 +23,7 @@ const (
 	replace = "replace"
 	repair  = "repair"
 	apart   = "apart"
+	large   = "large"
 )
 
 func (s step) has(option string) bool { return slices.Contains(s.options, option) }
@@ -46,7 +47,7 @@ func parseStory(text string) ([]step, error) {
 		s := step{verb: words[0]}
 		for _, word := range words[1:] {
 			switch {
-			case slices.Contains([]string{multi, onBase, replace, repair, apart}, word):
+			case slices.Contains([]string{multi, onBase, replace, repair, apart, large}, word):
 				s.options = append(s.options, word)
 			case imageName.MatchString(word):
 				s.image = word
@@ -121,7 +122,32 @@ func randomStory(seed uint64) []step {
 	if a.oneIn(2) {
 		slices.Reverse(last)
 	}
+	a.addFaults(seed)
 	return append(a.story, last...)
+}
+
+// addFaults inserts read errors and damage into the story. Every third story has three servers.
+func (a *author) addFaults(seed uint64) {
+	insert := func(from int, s step) int {
+		at := from + a.random.IntN(len(a.story)-from+1)
+		a.story = slices.Insert(a.story, at, s)
+		return at
+	}
+	insert(1, step{verb: "readerrors"})
+
+	// Damage follows its push closely, before the image is likely to be removed.
+	image := a.newImage()
+	options := a.sometimes(multi)
+	if seed%3 == 0 && !a.oneIn(4) {
+		options = []string{large}
+	}
+	at := insert(1, step{"push", archiveTag, image, options})
+	at = min(at+1+a.random.IntN(3), len(a.story))
+	a.story = slices.Insert(a.story, at, step{"damage", "", image, a.sometimes(repair)})
+
+	if seed%3 == 0 {
+		a.story = slices.Insert(a.story, 0, step{verb: "servers"})
+	}
 }
 
 func (a *author) add(verb, tag, image string, options ...string) {

@@ -53,6 +53,7 @@ type world struct {
 	dir  string // holds the images' blobs
 	seed uint64
 
+	servers       int
 	farm          *testfarm.Farm // replaced by each restore
 	server, agent *testfarm.Node
 
@@ -64,7 +65,7 @@ type world struct {
 	archive   []byte                   // the last export of all hosted and imported images
 }
 
-func startWorld(t *testing.T, seed uint64) *world {
+func startWorld(t *testing.T, seed uint64, story []step) *world {
 	w := &world{
 		removed:     map[string]bool{},
 		deletedTags: map[string]bool{},
@@ -76,6 +77,10 @@ func startWorld(t *testing.T, seed uint64) *world {
 		names:       map[string]string{},
 		tags:        map[string]bool{},
 		running:     map[string]bool{},
+		servers:     1,
+	}
+	if len(story) > 0 && story[0].verb == "servers" {
+		w.servers = 3
 	}
 	w.startFarm()
 	return w
@@ -96,7 +101,7 @@ func (w *world) startFarm() {
 
 	w.seed += 1 << 32
 	w.farm = testfarm.Start(w.t, testfarm.Options{
-		Servers: 1,
+		Servers: w.servers,
 		Agents:  1,
 		Seed:    w.seed,
 		Change: func(_ int, c *node.Config) {
@@ -105,7 +110,7 @@ func (w *world) startFarm() {
 		},
 	})
 	w.server = w.farm.Nodes[0]
-	w.agent = w.farm.Nodes[1]
+	w.agent = w.farm.Nodes[w.servers]
 
 	for _, name := range w.published {
 		testfarm.NoError(w.t, w.images[name].AddTo(w.farm.Hub, basePath, baseTag))
@@ -170,14 +175,18 @@ func (w *world) reference(tag, image string) string {
 // build builds the step's image.
 func (w *world) build(s step) {
 	hasSharedLayer := isBase(s.image) || s.has(onBase)
+	size := int64(layerBytes)
+	if s.has(large) {
+		size = largeLayerBytes
+	}
 	if !s.has(multi) {
-		w.name(s.image, w.buildPlatform(runtime.GOARCH, hasSharedLayer))
+		w.name(s.image, w.buildPlatform(runtime.GOARCH, hasSharedLayer, size))
 		return
 	}
 
 	var platforms []*images.Image
 	for _, architecture := range []string{runtime.GOARCH, "s390x"} {
-		platform := w.buildPlatform(architecture, hasSharedLayer)
+		platform := w.buildPlatform(architecture, hasSharedLayer, size)
 		w.name(s.image+"/"+architecture, platform)
 		platforms = append(platforms, platform)
 	}
@@ -186,13 +195,13 @@ func (w *world) build(s step) {
 	w.name(s.image, index)
 }
 
-// buildPlatform builds an image with a layer that no named image has.
-func (w *world) buildPlatform(architecture string, hasSharedLayer bool) *images.Image {
+// buildPlatform builds an image with a layer of the given size that no named image has.
+func (w *world) buildPlatform(architecture string, hasSharedLayer bool, size int64) *images.Image {
 	spec := images.Spec{Platform: v1.Platform{OS: "linux", Architecture: architecture}}
 	if hasSharedLayer {
 		spec.Layers = append(spec.Layers, images.Layer{Size: layerBytes, Seed: 0})
 	}
-	spec.Layers = append(spec.Layers, images.Layer{Size: layerBytes, Seed: uint64(1 + len(w.images))})
+	spec.Layers = append(spec.Layers, images.Layer{Size: size, Seed: uint64(1 + len(w.images))})
 
 	image, err := images.Build(w.t.Context(), w.dir, spec)
 	testfarm.NoError(w.t, err)
