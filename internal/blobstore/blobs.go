@@ -300,14 +300,14 @@ func (b *blobs) install(l *piece.List, sums pieceSums, file string, m metadata) 
 }
 
 // move writes m to the blob's metadata file and renames file to the blob's final path. On success, both changes are
-// durable. On a disk error, both are rolled back, unless the blob replaces a hidden one, which must keep its files.
+// durable. On a disk error, both are rolled back, unless the blob replaces another copy, whose files must remain.
 func (b *blobs) move(d oci.Digest, file string, m metadata) error {
 	if err := b.dir.Replace(metadataPath(d), m.marshal(), true); err != nil {
 		return err
 	}
 
 	err := b.dir.Rename(file, blobPath(d))
-	if b.hidden(d) != nil {
+	if b.has(d) || b.hidden(d) != nil {
 		return cmp.Or(err, b.dir.SyncDir(blobDir(d)))
 	}
 	if err == nil {

@@ -3,6 +3,7 @@ package blobstore_test
 import (
 	"errors"
 	"os"
+	"strings"
 	"syscall"
 	"testing"
 	"testing/synctest"
@@ -76,4 +77,30 @@ func TestQuarantineWhileMetadataIsUnreadable(t *testing.T) {
 		time.Sleep(time.Minute)
 		wantHosted(t, s, data)
 	})
+}
+
+// A failed attempt to replace a quarantined blob must not remove its metadata, which marks it as hosted (P5).
+func TestQuarantineSurvivesFailedReplacement(t *testing.T) {
+	dir, data, d := storeHosted(t)
+	s, err := blobstore.OpenFaulty(blobstore.Default(dir), testLogger(t), func(op, name string) error {
+		if (op == "open" || op == "rename") && strings.HasSuffix(name, d.Hex()) {
+			return syscall.EACCES
+		}
+		return nil
+	})
+	if err != nil {
+		t.Fatal(err)
+	}
+
+	if _, err := s.Open(d); !errors.Is(err, oci.ErrNotFound) {
+		t.Fatalf("Open = %v; want ErrNotFound", err)
+	}
+	if err := s.Put(t.Context(), d, data, pushed); !errors.Is(err, blobstore.ErrNotStored) {
+		t.Fatalf("Put while the rename fails = %v; want ErrNotStored", err)
+	}
+	if err := s.Close(); err != nil {
+		t.Fatal(err)
+	}
+
+	wantHosted(t, openDir(t, dir, nil), data)
 }
