@@ -132,8 +132,8 @@ func (b *blobs) loadFile(d oci.Digest, file fs.DirEntry, names map[string]bool, 
 	}
 }
 
-// readMetadata sets e's metadata from its file, if that is valid. It returns an error only if the file exists but cannot
-// be read.
+// readMetadata sets e's metadata from its file, if that is valid. It returns an error only if the file exists but
+// cannot be read.
 func (b *blobs) readMetadata(e *entry) error {
 	current := b.stampOf(metadataPath(e.digest))
 	raw, err := b.dir.ReadFile(metadataPath(e.digest), maxMetadataBytes)

@@ -12,8 +12,8 @@ import (
 // isInaccessible reports whether an error from opening a blob concerns the file, rather than the limits of the process.
 func isInaccessible(err error) bool { return errors.Is(err, fs.ErrPermission) || fileFailed(err) }
 
-// hideDenied treats a blob as missing because its file cannot be opened, so that it is fetched again. The file may be the
-// only copy, so it stays on disk until a verified copy replaces it.
+// hideDenied treats a blob as missing because its file cannot be opened, so that it is fetched again. The file may be
+// the only copy, so it stays on disk until a verified copy replaces it.
 func (b *blobs) hideDenied(e *entry, cause error) {
 	if !b.hide(e, flaw{}) {
 		return

@@ -24,8 +24,8 @@
 // only that piece is fetched again.
 //
 // Blobs pushed to the farm are called hosted blobs and are never evicted. A corrupt hosted blob is quarantined instead
-// of becoming partial. If the disk is full, faulty, read-only or hung, the store rejects new blobs with ErrNotStored and
-// Usage reports an alarm. Callers then stream blobs without caching them.
+// of becoming partial. If the disk is full, faulty, read-only or hung, the store rejects new blobs with ErrNotStored
+// and Usage reports an alarm. Callers then stream blobs without caching them.
 //
 // Callers are responsible for fetching pieces, verifying them on arrival and controlling access. Store, Blob and
 // Partial are safe for concurrent use; Reader, PartialReader, Upload and Follower are not.

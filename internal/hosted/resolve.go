@@ -84,7 +84,8 @@ func (r *Registry) ConfirmLoss(ctx context.Context, d oci.Digest) bool {
 }
 
 // CheckImage returns oci.ErrNotFound if manifest d, or content that it references, is lost as for ConfirmLoss. It
-// returns oci.ErrUnavailable if no live server has such content, but the loss is not certain. It may take a few seconds.
+// returns oci.ErrUnavailable if no live server has such content, but the loss is not certain. It may take a few
+// seconds.
 func (r *Registry) CheckImage(ctx context.Context, repo oci.Repository, d oci.Digest) error {
 	switch isUnavailable, isLost := r.replicas.CheckImage(ctx, repo.Path, d); {
 	case isLost:

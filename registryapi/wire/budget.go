@@ -10,8 +10,8 @@ import (
 )
 
 const (
-	// SmallBody is the size in bytes up to which a body needs no share of a Budget. Nearly all manifests are this small,
-	// so clients that exhaust the Budget do not affect ordinary pulls and pushes.
+	// SmallBody is the size in bytes up to which a body needs no share of a Budget. Nearly all manifests are this
+	// small, so clients that exhaust the Budget do not affect ordinary pulls and pushes.
 	SmallBody   = 64 << 10
 	budgetBytes = 64 << 20
 	// stalledAfter is how long a client may occupy memory that another client needs.
@@ -44,8 +44,8 @@ type Lease struct {
 }
 
 // Receive reserves memory for a request body of size bytes. If the memory is needed, the Budget calls interrupt, which
-// must make reading the body fail and must not block. Receive returns an error that asks the client to retry if there is
-// no room. The caller must release the Lease.
+// must make reading the body fail and must not block. Receive returns an error that asks the client to retry if there
+// is no room. The caller must release the Lease.
 func (b *Budget) Receive(size int64, interrupt func()) (*Lease, error) {
 	return b.lease(&buffer{size: size}, interrupt)
 }

@@ -15,8 +15,8 @@
 //  6. An accepted command changes only what it names, and a refused command changes nothing.
 //  7. A signature in a separate repository survives while its image is stored, and always if the image is a base image.
 //  8. The newest keep_digests versions of the newest keep_tags tags survive, even if the tag has been deleted.
-//  9. Read errors and repairable damage change nothing. Afterwards, an emptied agent can pull every stored image, and no
-//     replica of a damaged layer is still damaged.
+//  9. Read errors and repairable damage change nothing. Afterwards, an emptied agent can pull every stored image, and
+//     no replica of a damaged layer is still damaged.
 //
 // There are three exceptions, which the code marks with their letters:
 //

@@ -1,7 +1,6 @@
 package hostedmodel
 
 import (
-	"bytes"
 	"errors"
 	"os"
 	"syscall"
@@ -35,8 +34,8 @@ func (w *world) failReads() {
 	w.awaitRepairs()
 }
 
-// damage damages the largest layer of an image, and checks that the farm restores it (property 9). It returns an error if
-// the farm does not store the image.
+// damage damages the largest layer of an image, and checks that the farm restores it (property 9). It returns an error
+// if the farm does not store the image.
 func (w *world) damage(s step, before view) error {
 	if !before.stored[s.image] || before.blocked[s.image] {
 		return errors.New("the image is not available")
@@ -68,8 +67,7 @@ func (w *world) damage(s step, before view) error {
 	}
 
 	if needsBackup {
-		_, err := w.server.Admin().ImportImages(w.t.Context(), imageapi.Import{Repair: true}, bytes.NewReader(w.archive))
-		testfarm.NoError(w.t, err)
+		testfarm.ImportInto(w.t, w.farm, w.archive, imageapi.Import{Repair: true})
 	} else {
 		w.restartServers()
 		w.awaitRepairs()

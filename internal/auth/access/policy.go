@@ -110,8 +110,8 @@ func (p *Policy) Everywhere(ctx context.Context, c auth.Caller, action auth.Acti
 	return g.allowedEverywhere()&action == action
 }
 
-// IsOpen reports whether the farm currently has no access control, so that any client can read its hosted images. If so,
-// isReadOnly reports whether it rejects pushes. IsOpen needs a quorum.
+// IsOpen reports whether the farm currently has no access control, so that any client can read its hosted images. If
+// so, isReadOnly reports whether it rejects pushes. IsOpen needs a quorum.
 func (p *Policy) IsOpen(ctx context.Context) (isOpen, isReadOnly bool, _ error) {
 	g, err := p.grantFor(ctx, auth.Request{ConfirmAt: time.Now()})
 	if err != nil {

@@ -111,7 +111,9 @@ func TestDamageReplacedByGoodCopy(t *testing.T) {
 
 func TestDamagedManifestReplacedByPush(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
-		f := testfarm.Start(t, testfarm.Options{Servers: 2, Change: func(_ int, c *node.Config) { c.Catalog.Expect = 2 }})
+		f := testfarm.Start(t, testfarm.Options{Servers: 2, Change: func(_ int, c *node.Config) {
+			c.Catalog.Expect = 2
+		}})
 		app := testfarm.HostedAt(t, f.Nodes[0], "team/app")
 		m := app.PushSmallImage(18101, "1")
 		for _, n := range f.Nodes {

@@ -2,6 +2,7 @@ package farmtest
 
 import (
 	"bufio"
+	"bytes"
 	"fmt"
 	"io"
 	"net"
@@ -30,16 +31,17 @@ func TestStalledManifestPushesAreInterrupted(t *testing.T) {
 			conn, err := n.Host.NewProcess().DialContext(t.Context(), "tcp", n.Config.Registry.Listen[0])
 			testfarm.NoError(t, err)
 			defer func() { _ = conn.Close() }()
-			_, err = fmt.Fprintf(conn, "PUT /v2/%s/manifests/1 HTTP/1.1\r\nHost: localhost\r\nContent-Length: %d\r\n\r\n{",
+			_, err = fmt.Fprintf(conn,
+				"PUT /v2/%s/manifests/1 HTTP/1.1\r\nHost: localhost\r\nContent-Length: %d\r\n\r\n{",
 				app.Name, oci.MaxManifestBytes)
 			testfarm.NoError(t, err)
 			conns = append(conns, conn)
 			time.Sleep(10 * time.Millisecond)
 		}
 
-		r := app.Do(http.MethodPut, "/manifests/2", strings.NewReader(string(large.Raw)), "Content-Type", large.MediaType)
+		r := app.Do(http.MethodPut, "/manifests/2", bytes.NewReader(large.Raw), "Content-Type", large.MediaType)
 		if r.Status != http.StatusServiceUnavailable || r.Header.Get("Retry-After") == "" {
-			t.Fatalf("large push while the budget is in use = %d, headers %v; want 503 and Retry-After", r.Status, r.Header)
+			t.Fatalf("large push with a full budget = %d, headers %v; want 503 and Retry-After", r.Status, r.Header)
 		}
 		app.PushSmallImage(18300, "small")
 

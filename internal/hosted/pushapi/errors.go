@@ -50,7 +50,8 @@ var pushFailures = []struct {
 	{
 		replicas.ErrNoRoom,
 		wire.NewError(http.StatusInsufficientStorage, wire.CodeUnavailable,
-			"too few servers have space left for hosted content: check their hosted.max_size and hosted.min_free settings"),
+			"no space left for hosted content on the other servers: "+
+				"check their hosted.max_size and hosted.min_free settings"),
 	},
 	{replicas.ErrTooFew, tooFewReplicas},
 	{

@@ -143,8 +143,8 @@ func (h *Handler) tags(w http.ResponseWriter, r *http.Request, q wire.Request) e
 // referrers serves the referrers API for a hosted repository. As the OCI distribution specification requires, it
 // responds with an empty index if there are no referrers, even for an unknown digest or repository.
 //
-// Without a quorum, Docker gets the last known list, because it would abandon the pull after an error. Other clients get
-// the error, because tools that copy images could otherwise drop a signature and report success.
+// Without a quorum, Docker gets the last known list, because it would abandon the pull after an error. Other clients
+// get the error, because tools that copy images could otherwise drop a signature and report success.
 func (h *Handler) referrers(w http.ResponseWriter, r *http.Request, q wire.Request) error {
 	ctx, cancel := h.withFirstByteTimeout(r)
 	defer cancel()

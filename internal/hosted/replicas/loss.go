@@ -130,7 +130,10 @@ func (r *Replicator) mayRecoverOn(ctx context.Context, s *server, d oci.Digest) 
 		return r.mayRecover(d)
 	}
 	reply, err := r.peers.verify(ctx, s.Member, &replicaspb.VerifyRequest{Digest: d.String(), Spot: true}, 0)
-	return reply.GetUnreadable() || err != nil && !isFromPreviousRelease(err)
+	if err != nil {
+		return !isFromPreviousRelease(err)
+	}
+	return reply.GetUnreadable()
 }
 
 // knownServers returns the servers in the catalog, in gossip and in the host list, except those that have left the

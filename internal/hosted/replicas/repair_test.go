@@ -217,7 +217,8 @@ func TestRepairReplacesCorruptReplica(t *testing.T) {
 		}
 
 		time.Sleep(settleTime)
-		if err := errors.Join(f.node("s3").store.Delete(d), bad.peers.send(t.Context(), to, d, false, bad.local)); err != nil {
+		err = errors.Join(f.node("s3").store.Delete(d), bad.peers.send(t.Context(), to, d, false, bad.local))
+		if err != nil {
 			t.Errorf("sending the repaired replica: %v", err)
 		}
 	})

@@ -46,8 +46,8 @@ func (r *Replicator) MarkUsed(d oci.Digest) { r.local.markUsed(d) }
 // A delivery is a blob that other servers must store.
 type delivery struct {
 	digest oci.Digest
-	// isFresh means that this server has just received the blob. Its copy is then trusted, and replaces any replica that
-	// turns out to be damaged.
+	// isFresh means that this server has just received the blob. Its copy is then trusted, and replaces any replica
+	// that turns out to be damaged.
 	isFresh bool
 	upload  string // the ID passed to Forward, or ""
 }
