@@ -36,7 +36,7 @@ func TestStalledManifestReadsAreInterrupted(t *testing.T) {
 			t.Helper()
 			conn := pipes.Dial()
 			_, _ = fmt.Fprintf(conn, "GET /v2/library/app/manifests/%v HTTP/1.1\r\nHost: localhost\r\n\r\n", tag)
-			response, err := http.ReadResponse(bufio.NewReader(conn), nil) //nolint:bodyclose // would read the body
+			response, err := http.ReadResponse(bufio.NewReader(conn), nil)
 			if err != nil || response.StatusCode != status {
 				t.Fatalf("GET manifest %v = %+v, %v; want status %d", tag, response, err, status)
 			}

@@ -37,12 +37,13 @@ func (s *Store) quarantine(v *verification, i int, cause error) {
 	}
 
 	d := v.list.Digest()
-	message := "cannot read a stored blob, treating it as missing"
+	log := s.log.With(slog.String("digest", d.String()), slog.Int("piece", i), slog.Any("error", cause))
 	if why.isCorrupt {
 		s.corrupted.Add(1)
-		message = "stored blob is corrupt"
+		log.Warn("stored blob is corrupt")
+	} else {
+		log.Warn("cannot read a stored blob, treating it as missing")
 	}
-	s.log.Warn(message, slog.String("digest", d.String()), slog.Int("piece", i), slog.Any("error", cause))
 
 	if s.cfg.OnCorrupt != nil {
 		s.cfg.OnCorrupt(d, -1)

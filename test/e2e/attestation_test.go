@@ -131,7 +131,7 @@ func TestOutageDocker29PullsImagesWithAttestations(t *testing.T) {
 // Docker 29 requests the referrers of an image's attestation, which the farm cannot list without a quorum. The pull
 // must succeed regardless.
 func TestOutageDocker29PullsHostedWithoutQuorum(t *testing.T) {
-	systemtest.OnlyLong(t, "TestNoQuorumEmptiesReferrersOnlyForDocker covers the node's responses")
+	systemtest.OnlyLong(t, "TestNoQuorumListsReferrersOnlyForDocker covers the node's responses")
 	t.Parallel()
 	docker29 := systemtest.Tool("docker-29")
 	w := newWorld(t, docker29+"/dockerd")
