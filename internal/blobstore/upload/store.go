@@ -134,6 +134,11 @@ func (us *Store) begin(se *session, repo oci.Repository, size int64) (*Upload, e
 	}
 
 	u := &Upload{store: us, session: se, builder: piece.NewListBuilder(se.algorithm), repo: repo, created: time.Now()}
+	if err := u.checkRoom(size); err != nil { // even a reservation that fails can start an eviction
+		us.remove(se)
+		return nil, fmt.Errorf("start upload: %w", err)
+	}
+
 	err := u.reserve(size)
 	if err == nil {
 		err = u.create()
