@@ -225,7 +225,7 @@ func (o adminBackend) upstreamStatus() adminapi.Upstream {
 		Builtin:            o.n.upstreams.Builtin(),
 		Aliases:            o.n.upstreamAliases(),
 		DeniedPrivatePulls: o.n.pulls.DeniedPrivatePulls(),
-		BypassedPins:       o.n.pulls.BypassedPins(),
+		BypassedPins:       o.n.pulls.BypassedPins(o.n.pins.IsTagPinned),
 	}
 
 	for name, configured := range o.n.cfg.Mirror.Upstreams {

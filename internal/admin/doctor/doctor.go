@@ -116,6 +116,10 @@ func Host(
 	ports := make(chan Result, 1)
 	go func() { ports <- checkPorts(ctx, m.Address, n.Addresses.Peer, n.Addresses.Gossip) }()
 	report(checkEngines(ctx, engines, m)...)
+	if n.SetupProblem != "" {
+		cause, fix, _ := strings.Cut(n.SetupProblem, ": ")
+		report(Result{"docker", Warning, cause, fix})
+	}
 	report(checkFastStart(ctx, engines, n.Engine)...)
 
 	if image != "" {

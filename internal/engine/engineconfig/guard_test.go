@@ -111,6 +111,7 @@ func TestSurveyReportsOutdatedDockerSetup(t *testing.T) {
 			removed:     "[_lf]*",
 			wantProblem: "Docker 29.10 and later cannot pull",
 		},
+		"deleted key": {removed: "../../p2pd/*.pem", wantProblem: "cannot read /etc/p2pd/loopback-tls.pem"},
 		"other prefix": {removed: "farm.internal:*", wantProblem: "not set up for farm.internal:5000"},
 		"new insecure registry": {
 			daemon:      mirrors + `, "insecure-registries": ["old.example"]}`,
@@ -174,6 +175,24 @@ func TestGuardsIncludeFileFromGuide(t *testing.T) {
 		apply(t, e, hostedMirror)
 		if got := guardedDirs(t, e); got != want {
 			t.Errorf("guarded directories with daemon.json %s = %q; want %q", daemon, got, want)
+		}
+	}
+}
+
+func TestSurveyReportsOutdatedManualSetup(t *testing.T) {
+	const mirrors = `{"registry-mirrors": ["http://127.0.0.1:5000"]`
+	old := hostFiles{"run/docker.sock": "", "etc/docker/daemon.json": mirrors + "}"}
+	for name, c := range map[string]struct {
+		files hostFiles
+		want  string
+	}{
+		"current":       {old.with("etc/docker/certs.d/_default/hosts.toml", guardEntry), ""},
+		"no guard":      {old, "Docker's certificate settings are out of date"},
+		"insecure list": {old.with("etc/docker/daemon.json", mirrors+`, "insecure-registries": ["a"]}`), "Docker 29.10"},
+	} {
+		s := SurveyHost(c.files.fs(), surveyed)
+		if got := s.SetupProblem + s.SetupNotice; !strings.HasPrefix(got, c.want) || (got == "") != (c.want == "") {
+			t.Errorf("%s: survey reports %q; want %q", name, got, c.want)
 		}
 	}
 }

@@ -10,17 +10,17 @@ import (
 
 const setupDockerAgain = "run sudo p2pctl setup docker"
 
-// outdatedDocker describes how the files that setup wrote for Docker are out of date. problem is set if pulls fail, will
+// outdatedDocker describes how Docker's settings for the node are out of date. problem is set if pulls fail, will
 // fail with the newest Docker, or can expose a password, and notice is set otherwise. Each ends with the command that corrects it.
 func (v surveyor) outdatedDocker(e Engine) (problem, notice string) {
-	if !v.hasAny(e.recordPath()) {
-		return "", ""
-	}
-
 	// If only root can read daemon.json, the other files can still show that setup is out of date.
 	file, _ := v.read(filepath.Join(e.Dir, daemonFile))
 	insecure, _ := daemonInsecure(file.Text)
 	mirrors, _ := dockerMirrors(file.Text)
+	isSetUp := v.hasAny(e.recordPath())
+	if !isSetUp && !startsWith(mirrors, v.mirror) {
+		return "", ""
+	}
 
 	defaultFile, _ := v.read(filepath.Join(dockerHostsDir(e), defaultDir, hostsFile))
 	hasGuard := isGuard(defaultFile.Text)
@@ -38,12 +38,14 @@ func (v surveyor) outdatedDocker(e Engine) (problem, notice string) {
 			"from insecure-registries and its http URL from hosts.toml, and then " + setupDockerAgain, ""
 	case hasGuard && hasOwnEntries:
 		return "Docker may ignore insecure-registries, which has changed since setup: " + setupDockerAgain, ""
-	case hasGuard && hosted != "" && v.isMissing(hostedDir):
+	case v.hasAny(filepath.Join(hostedDir, trustedName)) && (v.mirror.LacksTLS || v.isMissing(NodeCertificateFile)):
+		return "the node cannot read " + NodeCertificateFile + ", which Docker expects it to use: " + setupDockerAgain, ""
+	case isSetUp && hasGuard && hosted != "" && v.isMissing(hostedDir):
 		return "Docker is not set up for " + hosted + ": " + setupDockerAgain, ""
 	case insecure != nil && (lacksGrantAddress || v.lacksNodeCertificate(e)):
 		return "Docker 29.10 and later cannot pull from the node's own addresses, because insecure-registries is set: " +
 			setupDockerAgain, ""
-	case v.lacksNodeCertificate(e):
+	case isSetUp && v.lacksNodeCertificate(e), !isSetUp && !hasOwnEntries && !defaultFile.Exists:
 		return "", "Docker's certificate settings are out of date: " + setupDockerAgain
 	case lacksLazyPull(file.Text):
 		return "", "fast start has no effect with Docker 29.9 and later: " + setupDockerAgain

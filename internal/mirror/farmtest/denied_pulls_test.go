@@ -230,5 +230,9 @@ func TestStatusWarnsAboutBypassedPin(t *testing.T) {
 		request(engine, "1", "")
 		check(4*time.Minute, "a second challenge", true)
 		check(time.Minute, "the warning", false)
+
+		request(engine, "1", "")
+		testfarm.RunImageCommand(t, f, imageapi.Unpin, testfarm.SecretRepo+":1", imageapi.Request{})
+		check(time.Minute, "unpin", false)
 	})
 }

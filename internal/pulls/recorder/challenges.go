@@ -41,13 +41,15 @@ func (r *Recorder) expireChallenges() {
 
 // BypassedPins returns the number of pinned tags for which the host's engine has recently left a challenge unanswered.
 // The engine may then have pulled another digest from the upstream. A successful request for the tag clears it.
-func (r *Recorder) BypassedPins() (count int) {
+func (r *Recorder) BypassedPins(isPinned func(tag oci.Image) bool) (count int) {
 	r.mu.Lock()
-	defer r.mu.Unlock()
-
 	r.expireChallenges()
-	for _, c := range r.challenges {
-		if time.Since(c.first) >= idleTimeout { // engines first try anonymously, and need time to get a token
+	challenges := maps.Clone(r.challenges)
+	r.mu.Unlock()
+
+	for tag, c := range challenges {
+		isOverdue := time.Since(c.first) >= idleTimeout // engines first try anonymously, and need time to get a token
+		if isOverdue && isPinned(tag) {
 			count++
 		}
 	}
