@@ -71,7 +71,8 @@ func (c *localTLSConn) negotiate(received []byte) {
 		},
 	})
 
-	_ = secure.Handshake() // secure.Read repeats the error; the HTTP server has set a read deadline
+	// secure.Read repeats any error.
+	_ = secure.Handshake() //nolint:noctx // the HTTP server has set a read deadline
 	if attempt.isAccepted {
 		c.reader = secure
 		c.secure = secure

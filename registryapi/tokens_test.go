@@ -3,15 +3,23 @@ package registryapi_test
 import (
 	"cmp"
 	"context"
+	"crypto/tls"
+	"crypto/x509"
+	"errors"
 	"fmt"
+	"log/slog"
 	"net/http"
 	"net/http/httptest"
+	"os"
+	"path/filepath"
 	"strings"
 	"testing"
 	"time"
 
 	"github.com/pullonce/pullonce/internal/auth"
+	"github.com/pullonce/pullonce/internal/engine/dockerproxy"
 	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/registryapi"
 	"github.com/pullonce/pullonce/test/registrytest"
 )
 
@@ -120,5 +128,45 @@ func TestTokenEndpoint(t *testing.T) {
 		if want := `{"access_token":"` + c.token + `","expires_in":60}` + "\n"; c.token != "" && got.Body != want {
 			t.Errorf("%s: body = %s; want %s", name, got.Body, want)
 		}
+	}
+}
+
+// containerd rejects a token service that uses plain HTTP if the registry uses TLS.
+func TestChallengeSpecifiesNodeWithTLS(t *testing.T) {
+	certificate, key, err := dockerproxy.NewCertificate("test", []string{"localhost"})
+	cfg := withUsers(t)
+	cfg.Names.Upstreams = []string{oci.DockerHub, "quay.io"}
+	cfg.Tokens = fakeRelay{}
+	cfg.LocalCertFile = filepath.Join(t.TempDir(), "both.pem")
+	if err := errors.Join(err, os.WriteFile(cfg.LocalCertFile, append(certificate, key...), 0o600)); err != nil {
+		t.Fatal(err)
+	}
+
+	f := registrytest.NewHosted(t, nil)
+	f.Fault = func(context.Context) error { return &auth.UnauthorizedError{Challenge: `Bearer realm="https://a/"`} }
+	plain := registrytest.ServeHosted(t, cfg, f)
+	server := httptest.NewUnstartedServer(nil)
+	server.Config = registryapi.NewServer(cfg.Config, plain.Config.Handler, slog.New(slog.DiscardHandler))
+	server.Listener = registryapi.Listener(cfg.Config, server.Listener)
+	server.Start()
+	defer server.Close()
+
+	roots := x509.NewCertPool()
+	roots.AppendCertsFromPEM(certificate)
+	client := server.Client()
+	client.Transport.(*http.Transport).TLSClientConfig = &tls.Config{RootCAs: roots}
+
+	origin := strings.Replace(server.URL, "http://127.0.0.1", "https://localhost", 1)
+	request, _ := http.NewRequestWithContext(t.Context(), http.MethodHead, origin+"/v2/a/manifests/1?ns=quay.io", nil)
+	request.Header.Set("User-Agent", containerdAgent)
+	response, err := client.Do(request)
+	if err != nil {
+		t.Fatal(err)
+	}
+	_ = response.Body.Close()
+
+	want := `Bearer realm="` + origin + `/token/quay.io/a"`
+	if got := response.Header.Get("WWW-Authenticate"); got != want {
+		t.Errorf("challenge = %s; want %s", got, want)
 	}
 }

@@ -18,13 +18,16 @@ var engineProducts = []string{"docker/", "containerd/", "containers/", "podman/"
 
 // IsEngine reports whether a User-Agent header identifies a container engine.
 func IsEngine(userAgent string) bool {
-	return slices.ContainsFunc(engineProducts, func(product string) bool { return strings.HasPrefix(userAgent, product) })
+	return hasAnyPrefix(userAgent, engineProducts)
 }
 
 // SkipsKnownImages reports whether a User-Agent header identifies a client that ends a push, without checking the
 // layers, if the registry has the manifest. crane and ko use go-containerregistry.
 func SkipsKnownImages(userAgent string) bool {
-	hasPrefix := func(prefix string) bool { return strings.HasPrefix(userAgent, prefix) }
 	return strings.Contains(userAgent, "go-containerregistry") ||
-		slices.ContainsFunc([]string{"kaniko/", "oras", "regclient/"}, hasPrefix)
+		hasAnyPrefix(userAgent, []string{"kaniko/", "oras", "regclient/"})
+}
+
+func hasAnyPrefix(text string, prefixes []string) bool {
+	return slices.ContainsFunc(prefixes, func(prefix string) bool { return strings.HasPrefix(text, prefix) })
 }

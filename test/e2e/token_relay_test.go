@@ -187,7 +187,8 @@ func (f relayFarm) startTokenService() string {
 					map[string]any{"type": "repository", "name": "team/app", "actions": strings.Split(actions, ",")})
 			}
 		}
-		claims := map[string]any{"iss": "test", "aud": "farm", "exp": time.Now().Add(time.Hour).Unix(), "access": access}
+		expiry := time.Now().Add(time.Hour).Unix()
+		claims := map[string]any{"iss": "test", "aud": "farm", "exp": expiry, "access": access}
 		token, _ := jwt.Signed(signer).Claims(claims).Serialize() // an empty token fails the test
 		_, _ = fmt.Fprintf(w, `{"token": %q}`, token)
 	})}

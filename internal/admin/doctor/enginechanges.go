@@ -33,7 +33,7 @@ func checkVersion(ctx context.Context, e engineconfig.Engine) []Result {
 	}
 	return []Result{{
 		e.Name, Notice,
-		fmt.Sprintf("version %s is newer than %s, the latest that this release was tested with", version, e.TestedVersion()),
+		fmt.Sprintf("version %s is newer than the latest tested version, %s", version, e.TestedVersion()),
 		"after an engine upgrade, pull a pinned tag and check that p2pctl pulls lists it",
 	}}
 }

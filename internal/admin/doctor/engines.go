@@ -294,5 +294,6 @@ func UnmirroredHint(engine string, m engineconfig.Mirror, registry string) strin
 }
 
 func pullAdvice(m engineconfig.Mirror, alias string) string {
-	return "to download from this registry through the farm, pull its images as " + m.LocalAddress() + "/" + alias + "/IMAGE"
+	return "to download from this registry through the farm, pull its images as " +
+		m.LocalAddress() + "/" + alias + "/IMAGE"
 }

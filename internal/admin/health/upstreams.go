@@ -222,7 +222,8 @@ func (s *assessment) checkUnmirrored() {
 		"clients have requested registries that are not mirrored: "+strings.Join(slices.Compact(names), ", "))
 }
 
-const bypassedPinAdvice = "find the image with `p2pctl pulls --node HOST`, and check the engine's credentials and log; " +
+const bypassedPinAdvice = "find the image with `p2pctl pulls --node HOST`, " +
+	"and check the engine's credentials and log; " +
 	"Docker needs `p2pctl setup docker --proxy`, and Podman needs upstreams.NAME.shared"
 
 // checkBypassedPins adds one warning for the hosts whose engines did not authenticate for a pinned tag. An engine then

@@ -19,7 +19,7 @@ import (
 
 const (
 	guardHeader = copyHeader +
-		"# Docker ignores insecure-registries wherever a host is listed here. Run setup again if you change that list.\n"
+		"# Docker ignores insecure-registries if this file lists a host. Run setup after you change that list.\n"
 
 	// guardHost needs no DNS, and no program can listen on its port. Docker never contacts it, because every request
 	// needs a capability that it lacks.
@@ -32,7 +32,8 @@ const (
 // isGuard reports whether setup maintains a hosts.toml as a guard. This includes a guard from the guide for a manual
 // setup.
 func isGuard(text string) bool {
-	return strings.HasPrefix(text, guardHeader) || (strings.Contains(text, guardHost) && haveSameSettings(text, guardEntry))
+	isManual := strings.Contains(text, guardHost) && haveSameSettings(text, guardEntry)
+	return isManual || strings.HasPrefix(text, guardHeader)
 }
 
 // guardEntries returns the entry for each of Docker's directories that needs a guard. trusted lists the directories

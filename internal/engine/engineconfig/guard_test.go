@@ -88,8 +88,9 @@ func TestGuardsGiveWayToMirror(t *testing.T) {
 	withCorp := hostedMirror
 	withCorp.Upstreams = []string{"docker.io", "corp.example"}
 	apply(t, e, withCorp)
-	if got := mirroredRegistries(e); !strings.Contains(got, "corp.example") || strings.Contains(guardedDirs(t, e), "corp") {
-		t.Errorf("mirrored = %q, guarded = %q; want corp.example only among the mirrored", got, guardedDirs(t, e))
+	mirrored, guarded := mirroredRegistries(e), guardedDirs(t, e)
+	if !strings.Contains(mirrored, "corp.example") || strings.Contains(guarded, "corp.example") {
+		t.Errorf("mirrored = %q, guarded = %q; want corp.example only among the mirrored", mirrored, guarded)
 	}
 
 	apply(t, e, hostedMirror)
@@ -111,7 +112,7 @@ func TestSurveyReportsOutdatedDockerSetup(t *testing.T) {
 			removed:     "[_lf]*",
 			wantProblem: "Docker 29.10 and later cannot pull",
 		},
-		"deleted key": {removed: "../../p2pd/*.pem", wantProblem: "cannot read /etc/p2pd/loopback-tls.pem"},
+		"deleted key":  {removed: "../../p2pd/*.pem", wantProblem: "cannot read /etc/p2pd/loopback-tls.pem"},
 		"other prefix": {removed: "farm.internal:*", wantProblem: "not set up for farm.internal:5000"},
 		"new insecure registry": {
 			daemon:      mirrors + `, "insecure-registries": ["old.example"]}`,
@@ -188,7 +189,7 @@ func TestSurveyReportsOutdatedManualSetup(t *testing.T) {
 	}{
 		"current":       {old.with("etc/docker/certs.d/_default/hosts.toml", guardEntry), ""},
 		"no guard":      {old, "Docker's certificate settings are out of date"},
-		"insecure list": {old.with("etc/docker/daemon.json", mirrors+`, "insecure-registries": ["a"]}`), "Docker 29.10"},
+		"insecure list": {old.with("etc/docker/daemon.json", mirrors+`, "insecure-registries": []}`), "Docker 29.10"},
 	} {
 		s := SurveyHost(c.files.fs(), surveyed)
 		if got := s.SetupProblem + s.SetupNotice; !strings.HasPrefix(got, c.want) || (got == "") != (c.want == "") {

@@ -159,7 +159,9 @@ func withNodeByIP(text string, m Mirror) string {
 	var file tlsSettings
 	_, _ = toml.Decode(text, &file) // withHost has checked the syntax
 	urls, _ := hosts(text)
-	if node := file.Host[urls[0]]; (node.CA == nil && node.Client == nil) || !strings.Contains(urls[0], "//localhost:") {
+	node := file.Host[urls[0]]
+	hasCertificates := node.CA != nil || node.Client != nil
+	if !hasCertificates || !strings.Contains(urls[0], "//localhost:") {
 		return text
 	}
 

@@ -78,7 +78,8 @@ func TestNodeCertificateCoversOnlyNodeNames(t *testing.T) {
 
 		certificate, err := x509.ParseCertificate(block.Bytes)
 		must(t, err)
-		if want := []string{"localhost", "farm.internal"}; certificate.IsCA || !slices.Equal(certificate.DNSNames, want) {
+		want := []string{"localhost", "farm.internal"}
+		if certificate.IsCA || !slices.Equal(certificate.DNSNames, want) {
 			t.Errorf("certificate for %s: IsCA = %t, names = %q; want false, %q",
 				address, certificate.IsCA, certificate.DNSNames, want)
 		}
@@ -101,7 +102,7 @@ func TestNodeCertificateCoversOnlyNodeNames(t *testing.T) {
 func TestNodeCertificateIsListedInOperatorsFile(t *testing.T) {
 	const path = "certs.d/farm.internal:5000/hosts.toml"
 	for name, c := range map[string]struct{ before, want string }{
-		"no CA":   {"server = \"https://farm.internal:5000\"\n", "ca = [OURS]\nserver = \"https://farm.internal:5000\"\n"},
+		"no CA":   {"server = 'https://farm.internal:5000'\n", "ca = [OURS]\nserver = 'https://farm.internal:5000'\n"},
 		"one CA":  {"ca = \"a.pem\"\n", "ca = [\"a.pem\", OURS]\n"},
 		"two CAs": {"ca = [\"a.pem\", \"b.pem\"]\n", "ca = [\"a.pem\", \"b.pem\", OURS]\n"},
 		"hosts": {

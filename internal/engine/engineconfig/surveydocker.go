@@ -10,8 +10,8 @@ import (
 
 const setupDockerAgain = "run sudo p2pctl setup docker"
 
-// outdatedDocker describes how Docker's settings for the node are out of date. problem is set if pulls fail, will
-// fail with the newest Docker, or can expose a password, and notice is set otherwise. Each ends with the command that corrects it.
+// outdatedDocker describes how Docker's settings for the node are out of date. problem is set if pulls fail, will fail
+// with the newest Docker, or can expose a password. Otherwise, notice is set. Both have the form "cause: fix".
 func (v surveyor) outdatedDocker(e Engine) (problem, notice string) {
 	// If only root can read daemon.json, the other files can still show that setup is out of date.
 	file, _ := v.read(filepath.Join(e.Dir, daemonFile))
@@ -34,16 +34,16 @@ func (v surveyor) outdatedDocker(e Engine) (problem, notice string) {
 
 	switch {
 	case hosted != "" && allowsHTTP && !v.mirror.LacksTLS:
-		return "Docker can send passwords for " + hosted + " in plain HTTP to an address from DNS: remove that address " +
-			"from insecure-registries and its http URL from hosts.toml, and then " + setupDockerAgain, ""
+		return "Docker can send passwords for " + hosted + " in plain HTTP to an address from DNS: " +
+			"remove it from insecure-registries and its http URL from hosts.toml, then " + setupDockerAgain, ""
 	case hasGuard && hasOwnEntries:
 		return "Docker may ignore insecure-registries, which has changed since setup: " + setupDockerAgain, ""
 	case v.hasAny(filepath.Join(hostedDir, trustedName)) && (v.mirror.LacksTLS || v.isMissing(NodeCertificateFile)):
-		return "the node cannot read " + NodeCertificateFile + ", which Docker expects it to use: " + setupDockerAgain, ""
+		return "the node cannot read " + NodeCertificateFile + ", which Docker expects: " + setupDockerAgain, ""
 	case isSetUp && hasGuard && hosted != "" && v.isMissing(hostedDir):
 		return "Docker is not set up for " + hosted + ": " + setupDockerAgain, ""
 	case insecure != nil && (lacksGrantAddress || v.lacksNodeCertificate(e)):
-		return "Docker 29.10 and later cannot pull from the node's own addresses, because insecure-registries is set: " +
+		return "Docker 29.10 and later cannot pull from the node's own addresses while insecure-registries is set: " +
 			setupDockerAgain, ""
 	case isSetUp && v.lacksNodeCertificate(e), !isSetUp && !hasOwnEntries && !defaultFile.Exists:
 		return "", "Docker's certificate settings are out of date: " + setupDockerAgain
