@@ -281,6 +281,9 @@ func (b *blobs) saveToIndex(e *entry) {
 func (b *blobs) install(l *piece.List, sums pieceSums, file string, m metadata) error {
 	d := l.Digest()
 	if old := b.hidden(d); old != nil { // keep the hosted flag and repository links of the replaced blob
+		if old.flaw.Load().lacksMetadata {
+			_ = b.reload(old) // on error, the assumed metadata applies
+		}
 		m = m.merged(old.snapshot())
 	}
 

@@ -97,9 +97,7 @@ func (b *blobs) loadFile(d oci.Digest, file fs.DirEntry, names map[string]bool, 
 			e.metadata = k.metadata
 			e.stamp = current
 		} else if err := b.readMetadata(e); err != nil {
-			b.log.Warn("cannot read a stored blob, treating it as missing", slog.String("digest", d.String()),
-				slog.Any("error", err))
-			b.addHidden(e, flaw{lacksMetadata: true})
+			b.hideUnloaded(e, k.metadata, err)
 			return
 		}
 	}
@@ -130,6 +128,37 @@ func (b *blobs) loadFile(d oci.Digest, file fs.DirEntry, names map[string]bool, 
 	if !isIndexed || k.stamp != e.stamp {
 		b.saveToIndex(e)
 	}
+}
+
+// hideUnloaded hides a blob whose metadata cannot be read at startup, and assumes the indexed metadata until reload
+// succeeds. The index may be stale, so it is not trusted to grant access or to declare the blob evictable.
+func (b *blobs) hideUnloaded(e *entry, indexed metadata, cause error) {
+	b.log.Warn("cannot read a stored blob, treating it as missing", slog.String("digest", e.digest.String()),
+		slog.Any("error", cause))
+
+	indexed.RepoLinks = nil
+	indexed.Hosted = true
+	e.metadata = e.metadata.merged(indexed)
+	b.addHidden(e, flaw{lacksMetadata: true})
+}
+
+// reload replaces the metadata that hideUnloaded has assumed for e with the metadata on disk.
+func (b *blobs) reload(e *entry) error {
+	info, err := b.dir.Stat(blobPath(e.digest))
+	if err != nil {
+		return err
+	}
+	loaded := newEntry(e.digest, metadata{Size: info.Size()})
+	if err := b.readMetadata(loaded); err != nil {
+		return err
+	}
+
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	e.metadata = loaded.metadata
+	e.stamp = loaded.stamp
+	e.stampedAt = loaded.stampedAt
+	return nil
 }
 
 // readMetadata sets e's metadata from its file, if that is valid. It returns an error only if the file exists but

@@ -72,7 +72,7 @@ func (b *blobs) unhide(e *entry) bool {
 	if why.isCorrupt || isReadError(b.ReadUnverified(e.digest, make([]byte, why.size), why.off)) {
 		return false
 	}
-	if why.lacksMetadata && b.readMetadata(e) != nil {
+	if why.lacksMetadata && b.reload(e) != nil {
 		return false
 	}
 

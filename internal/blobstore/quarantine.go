@@ -58,7 +58,7 @@ func (b *blobs) EachQuarantined(f func(d oci.Digest, size int64) bool) {
 // IsQuarantined reports whether d is damaged or unreadable, and is or may be a hosted blob.
 func (b *blobs) IsQuarantined(d oci.Digest) bool {
 	e := b.hidden(d)
-	return e != nil && (e.snapshot().Hosted || e.flaw.Load().lacksMetadata)
+	return e != nil && e.snapshot().Hosted
 }
 
 // UnreadableSince returns when blob d became inaccessible for a reason that may be temporary, or the zero time if the

@@ -3,6 +3,7 @@ package blobstore_test
 import (
 	"errors"
 	"os"
+	"path/filepath"
 	"strings"
 	"syscall"
 	"testing"
@@ -61,19 +62,17 @@ func TestQuarantineEndsWithDiskErrors(t *testing.T) {
 func TestQuarantineWhileMetadataIsUnreadable(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		dir, data, d := storeHosted(t)
-		file := metadataFile(dir, d)
-		if err := errors.Join(os.Rename(file, file+".saved"), os.Mkdir(file, 0o700)); err != nil {
-			t.Fatal(err)
-		}
+		restore := blockMetadata(t, dir, d)
 
 		s := openDir(t, dir, func(c *blobstore.Config) { c.MaxBytes = mebi })
 		defer runStore(t, s)()
 		time.Sleep(time.Minute)
 		synctest.Wait() // keeps the store from looking for the file between the next two steps
 
-		if err := errors.Join(s.DeleteCached(d), os.Remove(file), os.Rename(file+".saved", file)); err != nil {
+		if err := s.DeleteCached(d); err != nil {
 			t.Fatal(err)
 		}
+		restore()
 		time.Sleep(time.Minute)
 		wantHosted(t, s, data)
 	})
@@ -103,4 +102,46 @@ func TestQuarantineSurvivesFailedReplacement(t *testing.T) {
 	}
 
 	wantHosted(t, openDir(t, dir, nil), data)
+}
+
+// blockMetadata makes the metadata file of d unreadable until restore is called.
+func blockMetadata(t *testing.T, dir string, d oci.Digest) (restore func()) {
+	t.Helper()
+	file := metadataFile(dir, d)
+	if err := errors.Join(os.Rename(file, file+".saved"), os.Mkdir(file, 0o700)); err != nil {
+		t.Fatal(err)
+	}
+	return func() {
+		if err := errors.Join(os.Remove(file), os.Rename(file+".saved", file)); err != nil {
+			t.Fatal(err)
+		}
+	}
+}
+
+// A cached copy that replaces a blob with unreadable metadata must not clear the hosted flag.
+func TestQuarantineKeepsHostedFlagWhenReplaced(t *testing.T) {
+	for name, staysUnreadable := range map[string]bool{"readable again": false, "still unreadable": true} {
+		t.Run(name, func(t *testing.T) {
+			dir, data, d := storeHosted(t)
+			restore := blockMetadata(t, dir, d)
+			s := openDir(t, dir, nil)
+
+			restore()
+			var cached blobstore.Origin
+			if staysUnreadable {
+				cached.Repository = pushed.Repository // the old links are unknown
+
+				// Unlike a directory, a link to itself can be replaced.
+				file := metadataFile(dir, d)
+				if err := errors.Join(os.Remove(file), os.Symlink(filepath.Base(file), file)); err != nil {
+					t.Fatal(err)
+				}
+			}
+
+			if err := errors.Join(s.Put(t.Context(), d, data, cached), s.Close()); err != nil {
+				t.Fatal(err)
+			}
+			wantHosted(t, openDir(t, dir, nil), data)
+		})
+	}
 }
