@@ -233,8 +233,14 @@ func (r *Replicator) HandOver(ctx context.Context) error {
 
 		g.Go(func() error {
 			err := r.replicateTo(ctx, delivery{digest: d}, rank(blob, others), r.cfg.MinCopies)
-			if err != nil {
-				left.Add(1)
+			if err == nil {
+				return nil
+			}
+
+			left.Add(1)
+			if r.local.store.IsQuarantined(d) {
+				return fmt.Errorf("blob %s is damaged or unreadable on this server: restore or remove its images: %w",
+					d, err)
 			}
 			return err
 		})
@@ -246,16 +252,24 @@ func (r *Replicator) HandOver(ctx context.Context) error {
 	return nil
 }
 
-// neededBlobs returns the hosted blobs on this server that are not eligible for garbage collection.
+// neededBlobs returns the hosted blobs on this server that are not eligible for garbage collection. It includes
+// quarantined blobs. They cannot be sent, but may be the last copy, so other servers must confirm their replicas.
 func (r *Replicator) neededBlobs() []oci.Digest {
 	content := r.catalog.Local()
 	since := time.Now().Add(-r.cfg.Grace)
 	isForeign := r.catalog.CheckOwner() != nil
 	isUnknown := content.Index() <= 1 // the local catalog replica has failed or is still empty
+	mayBeListed := func(d oci.Digest) bool { return isForeign || isUnknown || content.Holds(d) }
 
 	var needed []oci.Digest
 	r.local.store.EachHosted(func(d oci.Digest, _ int64) bool {
-		if isForeign || isUnknown || content.Holds(d) || r.local.usedAfter(d, since) {
+		if mayBeListed(d) || r.local.usedAfter(d, since) {
+			needed = append(needed, d)
+		}
+		return true
+	})
+	r.local.store.EachQuarantined(func(d oci.Digest, _ int64) bool {
+		if mayBeListed(d) {
 			needed = append(needed, d)
 		}
 		return true

@@ -1,0 +1,51 @@
+package replicas
+
+import (
+	"errors"
+	"testing"
+
+	"github.com/pullonce/pullonce/internal/farm/member"
+	"github.com/pullonce/pullonce/internal/oci"
+)
+
+// quarantine damages n's replica of d, and lets the store find the damage.
+func (n *node) quarantine(d oci.Digest, size int) {
+	n.f.t.Helper()
+	n.overwrite(d, size)
+	if err := n.store.Verify(n.f.t.Context(), d); !errors.Is(err, oci.ErrNotFound) {
+		n.f.t.Fatalf("Verify of a damaged replica = %v; want ErrNotFound", err)
+	}
+}
+
+func TestHandOverFailsWithQuarantinedLastCopy(t *testing.T) {
+	withFarm(t, 1, nil, func(t *testing.T, f *farm) {
+		n := f.node("s1")
+		n.push(1, 100)
+		d := n.push(1, 100)
+		n.quarantine(d, 100)
+		f.add("s2").awaitReady()
+		f.add("s3").awaitReady()
+
+		n.announce(member.Draining)
+		if err := n.HandOver(t.Context()); !errors.Is(err, ErrTooFew) {
+			t.Errorf("HandOver with the only copy in quarantine = %v; want ErrTooFew", err)
+		}
+
+		f.withLock(func() { f.content = content{f.content.index + 1, f.content.digests[:1]} })
+		if err := n.HandOver(t.Context()); err != nil {
+			t.Errorf("HandOver after the blob was deleted from the catalog = %v; want nil", err)
+		}
+	})
+}
+
+func TestHandOverIgnoresQuarantinedSpareCopy(t *testing.T) {
+	withFarm(t, 3, nil, func(t *testing.T, f *farm) {
+		n := f.node("s1")
+		n.quarantine(n.push(1, 100), 100)
+
+		n.announce(member.Draining)
+		if err := n.HandOver(t.Context()); err != nil {
+			t.Errorf("HandOver with two replicas elsewhere = %v; want nil", err)
+		}
+	})
+}
