@@ -61,15 +61,15 @@ func (b *blobs) IsQuarantined(d oci.Digest) bool {
 	return e != nil && e.snapshot().Hosted
 }
 
-// UnreadableSince returns when blob d became inaccessible for a reason that may be temporary, or the zero time if the
-// blob is readable, corrupt or missing.
-func (b *blobs) UnreadableSince(d oci.Digest) time.Time {
-	if e := b.hidden(d); e != nil {
-		if why := e.flaw.Load(); !why.isCorrupt {
-			return why.since
-		}
+// HiddenSince returns when blob d was found to be damaged or inaccessible, or the zero time if it is readable or
+// missing. Unless isCorrupt is true, the reason may be temporary.
+func (b *blobs) HiddenSince(d oci.Digest) (since time.Time, isCorrupt bool) {
+	e := b.hidden(d)
+	if e == nil {
+		return time.Time{}, false
 	}
-	return time.Time{}
+	why := e.flaw.Load()
+	return why.since, why.isCorrupt
 }
 
 // ReadUnverified fills buf with the bytes of blob d at off, even if the blob is quarantined. The data may be corrupt.

@@ -518,7 +518,7 @@ func (x *VerifyRequest) GetSpot() bool {
 type VerifyReply struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Intact        bool                   `protobuf:"varint,1,opt,name=intact,proto3" json:"intact,omitempty"`
-	Unreadable    bool                   `protobuf:"varint,2,opt,name=unreadable,proto3" json:"unreadable,omitempty"` // the copy has recently become unreadable, and may recover
+	Unreadable    bool                   `protobuf:"varint,2,opt,name=unreadable,proto3" json:"unreadable,omitempty"` // the copy is unreadable or damaged, but may recover
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }

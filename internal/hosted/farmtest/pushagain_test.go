@@ -72,3 +72,28 @@ func TestPushAgainFailsWhileLossIsUncertain(t *testing.T) {
 		wantHead(app, f.Others(holder), http.StatusOK, craneAgent, "intact")
 	})
 }
+
+// Status 404 could make a pipeline overwrite a release that the servers are about to repair.
+func TestPushAgainWaitsForMend(t *testing.T) {
+	for name, c := range map[string]struct {
+		pieces []int // the damaged piece on each server
+		want   int
+	}{
+		"different pieces": {[]int{0, 1, 2}, http.StatusOK},
+		"same piece":       {[]int{1, 1, 1}, http.StatusNotFound},
+	} {
+		t.Run(name, func(t *testing.T) {
+			testfarm.Test(t, func(t *testing.T) {
+				p := pushLayer(t, testfarm.Options{Servers: 3})
+				time.Sleep(20 * time.Second)
+				for i, n := range p.Servers() {
+					p.damage(c.pieces[i], n)
+				}
+
+				wantHead(p.app, p.Nodes[:1], http.StatusServiceUnavailable, craneAgent, "1")
+				time.Sleep(10 * time.Second)
+				wantHead(p.app, p.Nodes, c.want, craneAgent, "1")
+			})
+		})
+	}
+}

@@ -3,6 +3,7 @@ package replicas
 import (
 	"errors"
 	"testing"
+	"time"
 
 	"github.com/pullonce/pullonce/internal/farm/member"
 	"github.com/pullonce/pullonce/internal/oci"
@@ -46,6 +47,28 @@ func TestHandOverIgnoresQuarantinedSpareCopy(t *testing.T) {
 		n.announce(member.Draining)
 		if err := n.HandOver(t.Context()); err != nil {
 			t.Errorf("HandOver with two replicas elsewhere = %v; want nil", err)
+		}
+	})
+}
+
+// A server that does not respond to a mend may have the missing piece.
+func TestMendFailureCountsOnlyIfAllRespond(t *testing.T) {
+	withFarm(t, 2, nil, func(t *testing.T, f *farm) {
+		n, other := f.node("s1"), f.node("s2")
+		d := n.push(1, 100)
+		other.hangs.Store(true)
+		other.quarantine(d, 100)
+		n.quarantine(d, 100)
+
+		time.Sleep(time.Minute)
+		if !n.mayRecover(d) {
+			t.Error("mayRecover while a server is unresponsive = false; want true")
+		}
+
+		other.hangs.Store(false)
+		time.Sleep(2 * maxRepairBackoff)
+		if n.mayRecover(d) {
+			t.Error("mayRecover after a mend that every server responded to = true; want false")
 		}
 	})
 }

@@ -19,8 +19,8 @@ const checkImageTimeout = 2 * spotCheckTimeout
 var errNotLost = errors.New("the server has the blob")
 
 // ConfirmLoss reports whether every known server confirms that it has no replica of d. Unlike IsLost, it returns false
-// while a server that may have a replica is unavailable or cannot read it, and after any error. An agent queries a
-// server.
+// while a server that may have a replica is unavailable, cannot read it or may still mend it, and after any error. An
+// agent queries a server.
 func (r *Replicator) ConfirmLoss(ctx context.Context, d oci.Digest) bool {
 	return r.queryLoss(ctx, "", d).GetLost()
 }
@@ -117,11 +117,17 @@ func (r *Replicator) confirmLoss(ctx context.Context, d oci.Digest) bool {
 	return checks.Wait() == nil
 }
 
-// mayRecover reports whether this server's copy of d is unreadable, but for less than Config.RepairDelay. The error is
-// then assumed to be temporary.
+// mayRecover reports whether this server's copy of d is damaged or unreadable, but may count again. Read errors are
+// assumed to be temporary for Config.RepairDelay. Damage is assumed to be repairable until a mend has failed although
+// all servers responded, unless there is no other server.
 func (r *Replicator) mayRecover(d oci.Digest) bool {
-	since := r.local.store.UnreadableSince(d)
-	return !since.IsZero() && time.Since(since) < r.cfg.RepairDelay
+	since, isCorrupt := r.local.store.HiddenSince(d)
+	if !isCorrupt {
+		return !since.IsZero() && time.Since(since) < r.cfg.RepairDelay
+	}
+
+	hasOthers := slices.ContainsFunc(r.roster.servers(), func(s *server) bool { return !s.isSelf })
+	return hasOthers && !(*r.unmendable.Load())[d].Equal(since)
 }
 
 // mayRecoverOn is like mayRecover, but for any server. It returns true if in doubt.

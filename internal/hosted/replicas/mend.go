@@ -1,10 +1,12 @@
 package replicas
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"log/slog"
 	"slices"
+	"time"
 
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
@@ -36,28 +38,46 @@ func (r *Replicator) mendReplicas(ctx context.Context) {
 	}
 }
 
-// mendAll tries to mend each quarantined blob that the catalog lists, and returns the first error.
+// mendAll tries to mend each quarantined blob that the catalog lists, updates r.unmendable, and returns the first
+// error.
 func (r *Replicator) mendAll(ctx context.Context) (first error) {
 	content := r.catalog.Local()
+	unmendable := make(map[oci.Digest]time.Time)
 	r.local.store.EachQuarantined(func(d oci.Digest, _ int64) bool {
 		if !content.Holds(d) {
 			return true
 		}
-		if err := r.local.store.Mend(ctx, d, r.copiesOf(ctx, d)); first == nil {
-			first = err
+
+		since, _ := r.local.store.HiddenSince(d)
+		allResponded := true
+		err := r.local.store.Mend(ctx, d, r.copiesOf(ctx, d, func() { allResponded = false }))
+		if err != nil && allResponded && ctx.Err() == nil {
+			unmendable[d] = since
 		}
+
+		first = cmp.Or(first, err)
 		return ctx.Err() == nil
 	})
+
+	r.unmendable.Store(&unmendable)
 	return first
 }
 
 // copiesOf returns a reader of blob d on each other live server. Inventories omit damaged replicas, so any server may
-// have one.
-func (r *Replicator) copiesOf(ctx context.Context, d oci.Digest) (copies []blobstore.Copy) {
-	for _, s := range rank(keyOf(d), filter(r.roster.servers(), (*server).isLiveOther)) {
+// have one. onNoResponse is called if a server is unavailable, or later fails to respond to its reader.
+func (r *Replicator) copiesOf(ctx context.Context, d oci.Digest, onNoResponse func()) (copies []blobstore.Copy) {
+	servers := r.roster.servers()
+	if slices.ContainsFunc(servers, func(s *server) bool { return !s.isLive() && s.State != member.Left }) {
+		onNoResponse()
+	}
+
+	for _, s := range rank(keyOf(d), filter(servers, (*server).isLiveOther)) {
 		copies = append(copies, func(buf []byte, off int64) error {
 			for part := range slices.Chunk(buf, partBytes) {
 				if err := r.peers.readRange(ctx, s.Member, d, part, off); err != nil {
+					if status.Code(err) != codes.NotFound && !isFromPreviousRelease(err) {
+						onNoResponse()
+					}
 					return err
 				}
 				if err := r.limiter.WaitN(ctx, len(part)); err != nil {

@@ -85,6 +85,10 @@ type Replicator struct {
 	ready      atomic.Bool
 	repairErr  atomic.Pointer[error] // result of the last repair attempt
 
+	// unmendable holds the blobs that the last mendAll could not mend although all servers responded. Each value is the
+	// time at which the damage was found, which distinguishes it from later damage.
+	unmendable atomic.Pointer[map[oci.Digest]time.Time]
+
 	repaired, repairedBytes, sent, sentBytes, failed atomic.Int64
 }
 
@@ -125,6 +129,7 @@ func New(cfg Config, deps Deps, log *slog.Logger) (*Replicator, error) {
 		r.limiter = rate.NewLimiter(rate.Limit(cfg.RepairRate), partBytes)
 	}
 
+	r.unmendable.Store(new(map[oci.Digest]time.Time))
 	r.plan.Store(&plan{notReady: errors.New("the blob replicas have not been checked yet")})
 	return r, nil
 }
