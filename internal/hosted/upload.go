@@ -94,7 +94,7 @@ func (u *receivingUpload) Commit(ctx context.Context, d oci.Digest) error {
 	r := u.registry
 	id := u.ID()
 	b := receivedBlob{u.Repository(), d, u.Offset()}
-	r.replicas.MarkUsed(d) // protect any existing replica from garbage collection
+	r.replicas.Claim(d, id) // protect any existing replica from garbage collection
 	old, _ := r.store.Stat(d)
 	isNew := !old.Hosted && !r.store.IsQuarantined(d)
 	if err := u.Upload.Commit(ctx, d, blobstore.Origin{Hosted: true}); err != nil {
@@ -105,7 +105,7 @@ func (u *receivingUpload) Commit(ctx context.Context, d oci.Digest) error {
 	err := r.publish(ctx, id, b)
 	if errors.Is(err, replicas.ErrNoRoom) && isNew {
 		r.unpublished.Remove(id)
-		return errors.Join(err, r.replicas.Discard(d))
+		return errors.Join(err, r.replicas.Discard(d, id))
 	}
 	return err
 }

@@ -34,8 +34,14 @@ type localBlobs struct {
 // A stripe holds the last-use times for a subset of digests.
 type stripe struct {
 	mu      iolock.Mutex // intentionally held during disk I/O
-	lastUse map[oci.Digest]time.Time
+	lastUse map[oci.Digest]use
 	pruneAt int // length of lastUse at which old entries are removed
+}
+
+// A use records the last use of a blob.
+type use struct {
+	at       time.Time
+	claimant string // the upload that has claimed the blob, or "" if anything else has used the blob since
 }
 
 // minPrune is the number of entries below which a stripe is never pruned.
@@ -51,7 +57,7 @@ func newLocalBlobs(store *blobstore.Store, grace time.Duration, changed func(oci
 		firstVersion: rand.Uint64()>>1 + 1,
 	}
 	for i := range l.stripes {
-		l.stripes[i].lastUse = make(map[oci.Digest]time.Time)
+		l.stripes[i].lastUse = make(map[oci.Digest]use)
 	}
 	return l
 }
@@ -81,13 +87,18 @@ func (l *localBlobs) lock(d oci.Digest) *stripe {
 	return s
 }
 
-// use records that d was just used. The timestamp is kept for at least twice the grace period, because a slow garbage
-// collection may still need it.
-func (s *stripe) use(d oci.Digest, grace time.Duration) {
-	s.lastUse[d] = time.Now()
+// use records that d was just used, by the given upload unless that is "". The record is kept for at least twice the
+// grace period, because a slow garbage collection may still need it.
+func (s *stripe) use(d oci.Digest, upload string, grace time.Duration) {
+	latest := use{at: time.Now()}
+	if s.lastUse[d].claimant == upload {
+		latest.claimant = upload
+	}
+	s.lastUse[d] = latest
+
 	if len(s.lastUse) > max(minPrune, s.pruneAt) {
-		maps.DeleteFunc(s.lastUse, func(_ oci.Digest, at time.Time) bool {
-			return time.Since(at) > max(2*grace, time.Hour)
+		maps.DeleteFunc(s.lastUse, func(_ oci.Digest, u use) bool {
+			return time.Since(u.at) > max(2*grace, time.Hour)
 		})
 		s.pruneAt = 2 * len(s.lastUse)
 	}
@@ -98,18 +109,40 @@ func (s *stripe) use(d oci.Digest, grace time.Duration) {
 func (l *localBlobs) markUsed(d oci.Digest) {
 	s := l.lock(d)
 	defer s.mu.Unlock()
-	s.use(d, l.grace)
+	s.use(d, "", l.grace)
+}
+
+// claim is like markUsed, but lets the upload discard d until anything else uses it.
+func (l *localBlobs) claim(d oci.Digest, upload string) {
+	s := l.lock(d)
+	defer s.mu.Unlock()
+	s.lastUse[d] = use{claimant: upload}
+	s.use(d, upload, l.grace)
+}
+
+// discard is like remove, but keeps d unless only the given upload has used it since its claim.
+func (l *localBlobs) discard(d oci.Digest, upload string) error {
+	s := l.lock(d)
+	defer s.mu.Unlock()
+	if s.lastUse[d].claimant != upload {
+		return nil
+	}
+	_, err := l.removeLocked(d, time.Now(), false)
+	return err
 }
 
 // usedAfter reports whether d may have been used after t.
 func (l *localBlobs) usedAfter(d oci.Digest, t time.Time) bool {
 	s := l.lock(d)
 	defer s.mu.Unlock()
-	return l.started.After(t) || s.lastUse[d].After(t)
+	return l.started.After(t) || s.lastUse[d].at.After(t)
 }
 
 // keep marks blob d as hosted and recently used. It returns oci.ErrNotFound if the blob is not in the store.
-func (l *localBlobs) keep(d oci.Digest) error {
+func (l *localBlobs) keep(d oci.Digest) error { return l.keepFor(d, "") }
+
+// keepFor is like keep, but preserves the given upload's claim.
+func (l *localBlobs) keepFor(d oci.Digest, upload string) error {
 	s := l.lock(d)
 	defer s.mu.Unlock()
 
@@ -121,7 +154,7 @@ func (l *localBlobs) keep(d oci.Digest) error {
 		return err
 	}
 
-	s.use(d, l.grace)
+	s.use(d, upload, l.grace)
 	return nil
 }
 
@@ -129,7 +162,7 @@ func (l *localBlobs) keep(d oci.Digest) error {
 func (l *localBlobs) release(d oci.Digest, t time.Time) error {
 	s := l.lock(d)
 	defer s.mu.Unlock()
-	if !s.lastUse[d].Before(t) {
+	if !s.lastUse[d].at.Before(t) {
 		return nil
 	}
 	return l.store.SetHosted(d, false)
@@ -143,9 +176,14 @@ func (l *localBlobs) remove(d oci.Digest, t time.Time, dryRun bool) (bool, error
 	s := l.lock(d)
 	defer s.mu.Unlock()
 
-	if l.started.After(t) || s.lastUse[d].After(t) {
+	if l.started.After(t) || s.lastUse[d].at.After(t) {
 		return false, nil
 	}
+	return l.removeLocked(d, t, dryRun)
+}
+
+// removeLocked implements remove for an unused blob. The caller must have locked the stripe of d.
+func (l *localBlobs) removeLocked(d oci.Digest, t time.Time, dryRun bool) (bool, error) {
 	info, _ := l.store.Stat(d)
 	if !info.Hosted && !l.store.IsQuarantined(d) { // the blob has gone meanwhile
 		return false, nil

@@ -30,14 +30,16 @@ var ErrTooFew = errors.New("too few servers have a replica of the content")
 var ErrNoRoom = errors.New("too few servers have space for the content")
 
 // Discard deletes this server's copy of a new blob that Replicate has rejected with ErrNoRoom. It keeps a blob that the
-// catalog lists.
-func (r *Replicator) Discard(d oci.Digest) error {
+// catalog lists, or that anything else has used since the upload's Claim, because another push may rely on the replica.
+func (r *Replicator) Discard(d oci.Digest, upload string) error {
 	if r.catalog.Local().Holds(d) {
 		return nil
 	}
-	_, err := r.local.remove(d, time.Now(), false)
-	return err
+	return r.local.discard(d, upload)
 }
+
+// Claim is like MarkUsed, but also allows the upload to call Discard.
+func (r *Replicator) Claim(d oci.Digest, upload string) { r.local.claim(d, upload) }
 
 // MarkUsed records that blob d is being pushed to this server. This protects any existing replica of d from garbage
 // collection during the push.
@@ -70,7 +72,7 @@ func (r *Replicator) Confirm(ctx context.Context, d oci.Digest) error {
 
 func (r *Replicator) replicate(ctx context.Context, blob delivery) error {
 	d := blob.digest
-	if r.local.keep(d) == nil {
+	if r.local.keepFor(d, blob.upload) == nil {
 		r.local.changed(d)
 	}
 
@@ -169,7 +171,7 @@ func (r *Replicator) isNeeded(s *server, others, required int) bool {
 func (r *Replicator) deliver(ctx context.Context, to *server, blob delivery) error {
 	d := blob.digest
 	if to.isSelf {
-		return r.local.keep(d)
+		return r.local.keepFor(d, blob.upload)
 	}
 
 	info, err := r.local.store.Stat(d)

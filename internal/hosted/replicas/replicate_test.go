@@ -235,3 +235,31 @@ func TestPlacementBalancesServersAndZones(t *testing.T) {
 		}
 	}
 }
+
+func TestDiscardKeepsReplicaOfConcurrentPush(t *testing.T) {
+	for name, pushers := range map[string][]string{"alone": nil, "same server": {"s1"}, "other server": {"s2"}} {
+		t.Run(name, func(t *testing.T) {
+			withFarm(t, 3, nil, func(t *testing.T, f *farm) {
+				data, d := randomBlob(100)
+				commit := func(n *node, upload string) {
+					n.Claim(d, upload)
+					err := n.store.Put(t.Context(), d, data, blobstore.Origin{Hosted: true})
+					if err := errors.Join(err, n.Replicate(t.Context(), d, upload)); err != nil {
+						t.Fatal(err)
+					}
+				}
+
+				n := f.node("s1")
+				commit(n, "rejected")
+				for _, id := range pushers {
+					commit(f.node(id), "accepted")
+				}
+
+				err := n.Discard(d, "rejected")
+				if got, want := n.hasReplica(d), len(pushers) > 0; err != nil || got != want {
+					t.Errorf("Discard = %v, and the replica remains: %t; want nil and %t", err, got, want)
+				}
+			})
+		})
+	}
+}

@@ -168,7 +168,7 @@ func (l *localBlobs) receive(ctx context.Context, recv func(any) error) error {
 	}
 
 	l.changed(d)
-	return nil
+	return l.keep(d) // a local upload may have claimed the blob during the commit
 }
 
 // keepSame reports whether this server has an intact copy of the blob described by head, with the same media type. If
