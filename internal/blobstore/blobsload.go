@@ -80,12 +80,16 @@ func (b *blobs) loadDir(algorithm, name string, indexed map[oci.Digest]indexedBl
 // without a valid metadata file is loaded without repository links. A blob with the wrong size is deleted, or
 // quarantined if it is hosted. A blob whose metadata file is unreadable is hidden, because it may be hosted.
 func (b *blobs) loadFile(d oci.Digest, file fs.DirEntry, names map[string]bool, indexed map[oci.Digest]indexedBlob) {
+	k, isIndexed := indexed[d]
 	info, err := file.Info()
+	if errors.Is(err, fs.ErrNotExist) {
+		return
+	}
 	if err != nil {
+		b.hideUnloaded(newEntry(d, metadata{Size: k.metadata.Size}), k.metadata, err)
 		return
 	}
 
-	k, isIndexed := indexed[d]
 	e := newEntry(d, metadata{Size: info.Size()})
 	e.lastUse.Store(info.ModTime().Unix())
 	if isIndexed {

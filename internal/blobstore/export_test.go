@@ -6,6 +6,7 @@ import (
 	"slices"
 
 	"github.com/pullonce/pullonce/internal/blobstore/disk"
+	"github.com/pullonce/pullonce/internal/oci"
 )
 
 // A faultyDisk calls fault before each operation, and fails the operation if fault returns an error.
@@ -126,3 +127,16 @@ type Stats struct {
 func (s *Store) Stats() Stats {
 	return Stats{Evicted: s.space.Evicted(), Corrupted: s.corrupted.Load(), Scrubbed: s.scrubber.bytes.Load()}
 }
+
+// LoadWithStatError loads blob d again as Open does, but as if its file's attributes were unreadable.
+func LoadWithStatError(s *Store, d oci.Digest, err error) {
+	s.unlist(d)
+	s.loadFile(d, unreadableEntry{err: err}, nil, nil)
+}
+
+type unreadableEntry struct {
+	os.DirEntry
+	err error
+}
+
+func (e unreadableEntry) Info() (os.FileInfo, error) { return nil, e.err }

@@ -22,7 +22,7 @@ type flaw struct {
 	since         time.Time
 	isCorrupt     bool  // the data is known to be wrong, not merely inaccessible
 	off, size     int64 // the piece that failed; size is 0 if unknown
-	lacksMetadata bool  // the metadata file was unreadable at startup
+	lacksMetadata bool  // the metadata file or the blob's attributes were unreadable at startup
 }
 
 // isReadError reports whether err means that data could not be read, rather than that the file is truncated.

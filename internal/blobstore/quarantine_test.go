@@ -145,3 +145,19 @@ func TestQuarantineKeepsHostedFlagWhenReplaced(t *testing.T) {
 		})
 	}
 }
+
+func TestQuarantineAfterStatErrorAtStart(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		dir, data, d := storeHosted(t)
+		s := openDir(t, dir, nil)
+
+		blobstore.LoadWithStatError(s, d, syscall.EIO)
+		if !s.IsQuarantined(d) {
+			t.Error("IsQuarantined after a stat error = false; want true")
+		}
+
+		defer runStore(t, s)()
+		time.Sleep(time.Minute)
+		wantHosted(t, s, data)
+	})
+}
