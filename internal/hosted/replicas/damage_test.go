@@ -72,3 +72,44 @@ func TestMendFailureCountsOnlyIfAllRespond(t *testing.T) {
 		}
 	})
 }
+
+// wantIntactCopy fails the test unless one of the servers has an intact replica of d.
+func (f *farm) wantIntactCopy(d oci.Digest, ids ...string) {
+	f.t.Helper()
+	for _, id := range ids {
+		if n := f.node(id); n.hasReplica(d) && n.store.Verify(f.t.Context(), d) == nil {
+			return
+		}
+	}
+	f.t.Errorf("none of %v has an intact replica; want at least one", ids)
+}
+
+func TestHandOverReplacesUnnoticedDamage(t *testing.T) {
+	withFarm(t, 3, nil, func(t *testing.T, f *farm) {
+		n := f.node("s1")
+		d := n.push(1, 100)
+		f.node("s2").overwrite(d, 100)
+		f.node("s3").overwrite(d, 100)
+
+		n.announce(member.Draining)
+		if err := n.HandOver(t.Context()); err != nil {
+			t.Fatalf("HandOver = %v; want nil", err)
+		}
+		f.wantIntactCopy(d, "s2", "s3")
+	})
+}
+
+func TestSurplusReplicaKeptIfOthersAreDamaged(t *testing.T) {
+	withFarm(t, 3, nil, func(t *testing.T, f *farm) {
+		n := f.node("s1")
+		d := n.push(1, 100)
+		time.Sleep(time.Second)
+		f.node("s2").overwrite(d, 100)
+		f.node("s3").overwrite(d, 100)
+
+		if err := n.release(t.Context(), []task{{d, n.roster.servers()[1:]}}); err != nil {
+			t.Fatalf("release = %v; want nil", err)
+		}
+		f.wantIntactCopy(d, "s1", "s2", "s3")
+	})
+}

@@ -24,6 +24,8 @@ const (
 	planTTL = 5 * time.Second
 	// maxRepairBackoff is the maximum backoff after a failed repair, for example on a full disk.
 	maxRepairBackoff = time.Minute
+	// handOverVerifyTimeout limits how long a drain verifies other servers' replicas. It trusts the remaining ones.
+	handOverVerifyTimeout = 30 * time.Second
 )
 
 // Ready returns nil once this server has fetched all the replicas that it needs and that a live server can supply.
@@ -105,8 +107,7 @@ func (r *Replicator) fetchAll(ctx context.Context, p *plan) (int, error) {
 	g.SetLimit(maxConcurrentCopies)
 
 	for _, t := range p.fetch {
-		isOutdated := r.plan.Load() != p && time.Since(began) > planTTL
-		if isOutdated || ctx.Err() != nil {
+		if r.isOutdated(p, began) || ctx.Err() != nil {
 			break
 		}
 
@@ -121,6 +122,11 @@ func (r *Replicator) fetchAll(ctx context.Context, p *plan) (int, error) {
 
 	err := g.Wait()
 	return int(fetched.Load()), err
+}
+
+// isOutdated reports whether work on p that started at began must give way to a newer plan.
+func (r *Replicator) isOutdated(p *plan, began time.Time) bool {
+	return r.plan.Load() != p && time.Since(began) > planTTL
 }
 
 // fetch downloads a blob from one of t.servers. If an intact copy is cached locally, fetch marks it as hosted
@@ -154,7 +160,12 @@ func (r *Replicator) releaseAll(ctx context.Context, p *plan) error {
 	if r.catalog.CheckOwner() != nil {
 		return nil
 	}
+
+	began := time.Now()
 	for tasks := range slices.Chunk(p.release, maxDigests) {
+		if r.isOutdated(p, began) {
+			break
+		}
 		if err := r.release(ctx, tasks); err != nil {
 			return fmt.Errorf("release surplus replicas: %w", err)
 		}
@@ -162,12 +173,14 @@ func (r *Replicator) releaseAll(ctx context.Context, p *plan) error {
 	return nil
 }
 
-// release demotes hosted blobs to cached blobs once the assigned servers have confirmed their replicas.
+// release demotes hosted blobs to cached blobs once the assigned servers have confirmed their replicas, and one of
+// them has verified its replica. Verification takes time, so release stops early when a newer plan is due.
 //
 // If two servers disagree about placement, each could release a blob because the other has it. To prevent this, a
 // server marks a blob as used when it confirms its replica, and release skips blobs that were used during the call.
 func (r *Replicator) release(ctx context.Context, tasks []task) error {
 	began := time.Now()
+	p := r.plan.Load()
 	byServer := make(map[*server][]oci.Digest)
 	for _, t := range tasks {
 		for _, s := range t.servers {
@@ -190,10 +203,18 @@ func (r *Replicator) release(ctx context.Context, tasks []task) error {
 	}
 
 	for _, t := range tasks {
+		if r.isOutdated(p, began) {
+			break
+		}
 		if confirmed[t.digest] < len(t.servers) {
 			continue
 		}
-		if err := r.local.release(t.digest, began); err != nil {
+
+		err := r.verifyAny(ctx, t.digest, t.servers)
+		if err == nil {
+			err = r.local.release(t.digest, began)
+		}
+		if err != nil && !errors.Is(err, oci.ErrNotFound) {
 			return err
 		}
 	}
@@ -212,7 +233,11 @@ func (r *Replicator) HandOver(ctx context.Context) error {
 		return nil
 	}
 
-	others := filter(r.roster.poll(ctx), func(s *server) bool { return s.isUsable() && !s.isSelf })
+	isRecipient := func(s *server) bool { return s.isUsable() && !s.isSelf }
+	others := filter(r.roster.poll(ctx), isRecipient)
+	if !r.verifyBeforeHandOver(ctx, needed, others) { // damaged replicas have left the inventories
+		others = filter(r.roster.poll(ctx), isRecipient)
+	}
 	if len(others) < r.cfg.MinCopies {
 		return fmt.Errorf("%w: hosted.min_copies is %d, but only %d other servers can store the %d hosted blobs: "+
 			"start another server first",
@@ -250,6 +275,34 @@ func (r *Replicator) HandOver(ctx context.Context) error {
 		return fmt.Errorf("cannot transfer %d hosted blobs to other servers: %w", left.Load(), err)
 	}
 	return nil
+}
+
+// verifyBeforeHandOver calls verifyAny for as many of the blobs as handOverVerifyTimeout allows. It reports whether
+// the servers' inventories are still valid, which is not the case once damage has been found.
+func (r *Replicator) verifyBeforeHandOver(ctx context.Context, blobs []oci.Digest, servers []*server) bool {
+	ctx, cancel := context.WithTimeout(ctx, handOverVerifyTimeout)
+	defer cancel()
+
+	var foundDamage atomic.Bool
+	var g errgroup.Group
+	g.SetLimit(maxConcurrentCopies)
+	for _, d := range blobs {
+		if ctx.Err() != nil {
+			break
+		}
+
+		blob := keyOf(d)
+		holders := rank(blob, filter(servers, func(s *server) bool { return s.has(blob) }))
+		g.Go(func() error {
+			if errors.Is(r.verifyAny(ctx, d, holders), oci.ErrNotFound) {
+				foundDamage.Store(true)
+			}
+			return nil
+		})
+	}
+
+	_ = g.Wait()
+	return !foundDamage.Load()
 }
 
 // neededBlobs returns the hosted blobs on this server that are not eligible for garbage collection. It includes

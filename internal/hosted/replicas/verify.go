@@ -1,6 +1,7 @@
 package replicas
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"time"
@@ -102,6 +103,24 @@ func (p *peers) verifyReplica(ctx context.Context, on member.Member, d oci.Diges
 		return oci.ErrNotFound
 	}
 	return err
+}
+
+// verifyAny asks the servers in turn to verify their replicas of d, until one is intact. It returns the errors that
+// occurred until then, with oci.ErrNotFound for a damaged replica. It skips servers that cannot verify on request.
+func (r *Replicator) verifyAny(ctx context.Context, d oci.Digest, servers []*server) error {
+	info, _ := r.local.store.Stat(d) // the size only extends the timeout
+
+	var errs []error
+	for _, s := range servers {
+		reply, err := r.peers.verify(ctx, s.Member, &replicaspb.VerifyRequest{Digest: d.String()}, info.Size)
+		if reply.GetIntact() {
+			break
+		}
+		if !isFromPreviousRelease(err) {
+			errs = append(errs, cmp.Or(err, oci.ErrNotFound))
+		}
+	}
+	return errors.Join(errs...)
 }
 
 // isFromPreviousRelease reports whether err comes from a server that cannot verify its replicas on request.
