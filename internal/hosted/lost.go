@@ -105,7 +105,7 @@ func (r *Registry) Repair(
 		}
 
 		restored[d] = true
-		copies.Go(func() error { return r.replicas.Replicate(ctx, d, "") })
+		copies.Go(func() error { return r.replicas.Restore(ctx, d) })
 		return nil
 	})
 	if err := cmp.Or(err, copies.Wait()); err != nil {

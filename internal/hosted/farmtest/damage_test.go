@@ -190,3 +190,17 @@ func TestDamageInDifferentPiecesRepaired(t *testing.T) {
 		})
 	}
 }
+
+// The slow server needs longer to verify its replica than a push would wait for it.
+func TestDamageRepairWaitsForSlowServer(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		p := pushLayer(t, testfarm.Options{Servers: 3})
+		backup, _ := testfarm.ExportFrom(t, p.Farm, imageapi.Export{Hosted: true})
+		slow := p.Servers()[2]
+		p.damage(0, slow)
+		slow.Disk.DelayReads(4 * time.Second)
+
+		testfarm.ImportInto(t, p.Farm, backup, imageapi.Import{Repair: true})
+		p.wantIntact("after the repair")
+	})
+}

@@ -52,6 +52,8 @@ type delivery struct {
 	// that turns out to be damaged.
 	isFresh bool
 	upload  string // the ID passed to Forward, or ""
+	// waitsForAll means that slow servers are not cancelled once enough others have the blob.
+	waitsForAll bool
 }
 
 // Replicate copies blob d, which this server has just received, to its assigned servers, substituting other servers for
@@ -62,6 +64,12 @@ type delivery struct {
 // Servers that already have the blob verify it. The upload argument is the ID passed to Forward, or "".
 func (r *Replicator) Replicate(ctx context.Context, d oci.Digest, upload string) error {
 	return r.replicate(ctx, delivery{digest: d, isFresh: true, upload: upload})
+}
+
+// Restore is like Replicate, but waits for slow servers. A server that has not finished verifying a damaged replica
+// would not know that it must fetch the blob later.
+func (r *Replicator) Restore(ctx context.Context, d oci.Digest) error {
+	return r.replicate(ctx, delivery{digest: d, isFresh: true, waitsForAll: true})
 }
 
 // Confirm is like Replicate, but for a blob that was pushed earlier. It does not verify existing replicas. If this
@@ -123,7 +131,7 @@ func (r *Replicator) replicateTo(ctx context.Context, blob delivery, candidates 
 			break
 		}
 
-		if stored >= required && grace == nil {
+		if stored >= required && grace == nil && !blob.waitsForAll {
 			grace = time.After(max(minStragglerGrace, time.Since(began)))
 		}
 
