@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"os"
 	"sync/atomic"
+	"time"
 
 	"github.com/pullonce/pullonce/internal/blobstore/disk"
 	"github.com/pullonce/pullonce/internal/oci"
@@ -32,9 +33,14 @@ func (s pieceSums) matches(i int, data []byte) bool { return s[i].Load() == disk
 // Verify reads all of blob d to find damage, even if the blob was verified recently. It returns oci.ErrNotFound if the
 // blob is missing, or counts as missing now because it is damaged or unreadable.
 func (b *blobs) Verify(ctx context.Context, d oci.Digest) error {
-	err := b.recheckAll(ctx, d)
+	return b.VerifyMetered(ctx, d, func(int64) {})
+}
+
+// VerifyMetered is like Verify, but calls onRead with the size of each piece that it checks, possibly concurrently.
+func (b *blobs) VerifyMetered(ctx context.Context, d oci.Digest, onRead func(bytes int64)) error {
+	err := b.recheckAll(ctx, d, onRead)
 	if err != nil && ctx.Err() == nil {
-		err = b.recheckAll(ctx, d) // the first read error only marks a blob as unverified
+		err = b.recheckAll(ctx, d, onRead) // the first read error only marks a blob as unverified
 	}
 	if err != nil && !b.has(d) {
 		return fmt.Errorf("verify blob %s: %w", d, oci.ErrNotFound)
@@ -42,7 +48,19 @@ func (b *blobs) Verify(ctx context.Context, d oci.Digest) error {
 	return err
 }
 
-func (b *blobs) recheckAll(ctx context.Context, d oci.Digest) error {
+// VerifiedWithin reports whether blob d was received, or passed its periodic verification, within the given period.
+func (b *blobs) VerifiedWithin(d oci.Digest, period time.Duration) bool {
+	e, err := b.find(d)
+	if err != nil {
+		return false
+	}
+
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	return e.verification != nil && time.Since(time.Unix(0, e.verification.doneAt.Load())) < period
+}
+
+func (b *blobs) recheckAll(ctx context.Context, d oci.Digest, onRead func(bytes int64)) error {
 	blob, err := b.Open(d)
 	if err != nil {
 		return err
@@ -50,7 +68,21 @@ func (b *blobs) recheckAll(ctx context.Context, d oci.Digest) error {
 	defer func() { _ = blob.Close() }()
 
 	v := b.checker.verificationOf(blob.entry)
-	return v.checkRange(ctx, blob.file, 0, v.list.Count()-1, v.recheck)
+	check := func(ctx context.Context, f *os.File, i int) error {
+		if ctx.Err() == nil {
+			_, size := v.list.Bounds(i)
+			onRead(size)
+		}
+		return v.recheck(ctx, f, i)
+	}
+
+	last := v.list.Count() - 1
+	for i := 0; v.hasher != nil && i < last; i++ { // checkRange would hash all pieces in one call
+		if err := check(ctx, blob.file, i); err != nil {
+			return err
+		}
+	}
+	return v.checkRange(ctx, blob.file, 0, last, check)
 }
 
 // dropIfDamaged makes blob d count as missing if it is damaged, so that a new copy replaces it instead of being

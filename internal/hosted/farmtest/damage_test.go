@@ -14,7 +14,11 @@ import (
 	"github.com/pullonce/pullonce/test/testfarm"
 )
 
-const pieceSize = 1 << 20
+const (
+	pieceSize = 1 << 20
+	// spotCheckDue is how long it takes until a server checks a replica again for a client.
+	spotCheckDue = 5*time.Minute + time.Second
+)
 
 // A pushedLayer is an image with one layer of three pieces, which every server stores.
 type pushedLayer struct {
@@ -138,6 +142,7 @@ func TestDamageFoundWhenClientAsks(t *testing.T) {
 		app := p.app.At(p.Agents()[0])
 		blob := "/blobs/" + p.digest.String()
 
+		time.Sleep(spotCheckDue)
 		p.damage(1, p.Servers()[:2]...)
 		for _, n := range p.Servers()[:2] {
 			p.app.At(n).Want(http.StatusOK, http.MethodHead, blob, nil)
@@ -145,10 +150,12 @@ func TestDamageFoundWhenClientAsks(t *testing.T) {
 		time.Sleep(10 * time.Second)
 		p.wantIntact("after HEAD requests with one intact replica")
 
+		time.Sleep(spotCheckDue)
 		p.damage(1, p.Servers()...)
 		app.Want(http.StatusNotFound, http.MethodHead, blob, nil)
 		app.Blob(p.data)
 
+		time.Sleep(spotCheckDue)
 		p.damage(1, p.Servers()...)
 		mount := "/blobs/uploads/?from=" + app.Name + "&mount=" + p.digest.String()
 		testfarm.HostedAt(t, app.Node, "team/other").Want(http.StatusAccepted, http.MethodPost, mount, nil)

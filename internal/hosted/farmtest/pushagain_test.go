@@ -45,6 +45,7 @@ func TestPushAgainAfterLayerIsLost(t *testing.T) {
 		app.Blob(layer)
 		wantHead(app, f.Nodes, http.StatusOK, craneAgent, "image", "index")
 
+		time.Sleep(spotCheckDue)
 		if !server.Damage(testfarm.Sum256(layer), 0) { // no read finds this damage before the push
 			t.Fatal("the server has no copy of the layer to damage")
 		}
@@ -85,7 +86,7 @@ func TestPushAgainWaitsForMend(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			testfarm.Test(t, func(t *testing.T) {
 				p := pushLayer(t, testfarm.Options{Servers: 3})
-				time.Sleep(20 * time.Second)
+				time.Sleep(spotCheckDue)
 				for i, n := range p.Servers() {
 					p.damage(c.pieces[i], n)
 				}

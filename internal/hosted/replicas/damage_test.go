@@ -1,7 +1,9 @@
 package replicas
 
 import (
+	"context"
 	"errors"
+	"os"
 	"testing"
 	"time"
 
@@ -111,5 +113,47 @@ func TestSurplusReplicaKeptIfOthersAreDamaged(t *testing.T) {
 			t.Fatalf("release = %v; want nil", err)
 		}
 		f.wantIntactCopy(d, "s1", "s2", "s3")
+	})
+}
+
+func TestSpotCheckSkipsRecentBlobs(t *testing.T) {
+	withFarm(t, 1, nil, func(t *testing.T, f *farm) {
+		n := f.node("s1")
+		d := n.push(1, partBytes)
+		wantRead := func(when string, want int) {
+			t.Helper()
+			before := n.local.spotChecks.Tokens()
+			hasCopy := n.HasCopy(t.Context(), d)
+			if got := int(before - n.local.spotChecks.Tokens()); !hasCopy || got != want {
+				t.Errorf("HasCopy %s = %t, reading %d bytes; want true, reading %d", when, hasCopy, got, want)
+			}
+		}
+
+		wantRead("after the push", 0)
+		time.Sleep(spotCheckInterval + time.Second)
+		wantRead("later", partBytes)
+		wantRead("again", 0)
+
+		if err := os.Remove(n.overwrite(d, 0)); err != nil {
+			t.Fatal(err)
+		}
+		if n.HasCopy(t.Context(), d) {
+			t.Error("HasCopy after the file was deleted = true; want false")
+		}
+	})
+}
+
+func TestSpotCheckChargesOnlyBytesRead(t *testing.T) {
+	withFarm(t, 1, nil, func(t *testing.T, f *farm) {
+		n := f.node("s1")
+		d := n.push(1, partBytes)
+		time.Sleep(spotCheckInterval + time.Second)
+
+		ctx, cancel := context.WithCancel(t.Context())
+		cancel()
+		n.local.spotCheck(ctx, d)
+		if got := spotCheckBurst - n.local.spotChecks.Tokens(); got != 0 {
+			t.Errorf("a cancelled spot check was charged %.0f bytes; want 0", got)
+		}
 	})
 }

@@ -13,6 +13,7 @@ import (
 	"github.com/pullonce/pullonce/internal/blobstore"
 	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/internal/support/iolock"
+	"github.com/pullonce/pullonce/internal/support/recent"
 )
 
 // localBlobs manages the hosted blobs on this server's disk and tracks when each was last used. A blob is used when it
@@ -24,7 +25,8 @@ type localBlobs struct {
 	changed func(oci.Digest)
 	started time.Time // uses before this time were not recorded
 
-	spotChecks *rate.Limiter // bytes
+	spotChecks  *rate.Limiter // bytes
+	spotChecked *recent.Set[oci.Digest]
 
 	firstVersion uint64 // random, so that inventory versions are not reused after a restart
 	cached       atomic.Pointer[inventory]
@@ -54,6 +56,7 @@ func newLocalBlobs(store *blobstore.Store, grace time.Duration, changed func(oci
 		changed:      changed,
 		started:      time.Now(),
 		spotChecks:   newSpotCheckLimiter(),
+		spotChecked:  recent.NewSet[oci.Digest](spotCheckInterval),
 		firstVersion: rand.Uint64()>>1 + 1,
 	}
 	for i := range l.stripes {

@@ -24,6 +24,8 @@ const (
 	spotCheckTimeout = 2 * time.Second
 	spotCheckBurst   = 1<<31 - 1 // bytes
 	spotCheckRate    = 2 << 20   // bytes per second
+	// spotCheckInterval is how long a replica needs no spot check after it was received or checked.
+	spotCheckInterval = 5 * time.Minute
 )
 
 func newSpotCheckLimiter() *rate.Limiter { return rate.NewLimiter(spotCheckRate, spotCheckBurst) }
@@ -48,18 +50,35 @@ func (r *Replicator) HasCopy(ctx context.Context, d oci.Digest) bool {
 
 // spotCheck reports whether this server has blob d and finds no damage within the limits for spot checks.
 func (l *localBlobs) spotCheck(ctx context.Context, d oci.Digest) bool {
-	info, err := l.store.Stat(d)
-	if err != nil {
+	if _, err := l.store.Stat(d); err != nil {
 		return false
 	}
-	if l.spotChecks.Tokens() <= 0 {
-		return true
+	isRecent := l.spotChecked.Has(d) || l.store.VerifiedWithin(d, spotCheckInterval)
+	if isRecent || l.spotChecks.Tokens() <= 0 {
+		return l.mayHaveFile(d)
 	}
 
-	l.spotChecks.ReserveN(time.Now(), int(min(info.Size, spotCheckBurst))) // may leave a debt
 	ctx, cancel := context.WithTimeout(ctx, spotCheckTimeout)
 	defer cancel()
-	err = l.store.UnlessDiskHangs(func() error { return l.store.Verify(ctx, d) })
+	charge := func(bytes int64) { l.spotChecks.ReserveN(time.Now(), int(bytes)) } // may leave a debt
+	err := l.store.UnlessDiskHangs(func() error { return l.store.VerifyMetered(ctx, d, charge) })
+	if errors.Is(err, oci.ErrNotFound) {
+		return false
+	}
+
+	l.spotChecked.Add(d) // even after a timeout, because the next check would read the same pieces
+	return true
+}
+
+// mayHaveFile reports whether the file of blob d can be opened, without reading it. It returns true if in doubt.
+func (l *localBlobs) mayHaveFile(d oci.Digest) bool {
+	err := l.store.UnlessDiskHangs(func() error {
+		blob, err := l.store.Open(d)
+		if err != nil {
+			return err
+		}
+		return blob.Close()
+	})
 	return !errors.Is(err, oci.ErrNotFound)
 }
 
