@@ -35,8 +35,8 @@ func (h *Handler) manifest(w *response, r *http.Request, q wire.Request) error {
 		return fmt.Errorf("manifest %s has %d bytes, expected %d", m.Digest, len(m.Raw), m.Size)
 	}
 
+	var lease *wire.Lease
 	if !head {
-		var lease *wire.Lease
 		if m.Raw, lease, err = h.bodies.Send(w, m.Digest, m.Raw); err != nil {
 			return err
 		}
@@ -61,7 +61,7 @@ func (h *Handler) manifest(w *response, r *http.Request, q wire.Request) error {
 	header.Set("Content-Length", strconv.FormatInt(m.Size, 10))
 	w.WriteHeader(http.StatusOK)
 	if !head {
-		_, _ = w.Write(m.Raw) // fails only if the client has disconnected
+		lease.Write(w, m.Raw)
 	}
 	return nil
 }

@@ -51,6 +51,16 @@ func TestStalledManifestReadsAreInterrupted(t *testing.T) {
 		get("small", http.StatusOK)
 		get(fitting, http.StatusServiceUnavailable)
 
+		for range 4 {
+			time.Sleep(500 * time.Millisecond)
+			for _, body := range stalled {
+				if _, err := io.CopyN(io.Discard, body, 64<<10); err != nil {
+					t.Fatal(err)
+				}
+			}
+		}
+		get(fitting, http.StatusServiceUnavailable) // slow clients are not interrupted
+
 		time.Sleep(time.Second)
 		if _, err := io.Copy(io.Discard, get(fitting, http.StatusOK)); err != nil {
 			t.Errorf("reading a manifest while others have stalled = %v; want nil", err)

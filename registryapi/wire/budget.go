@@ -1,6 +1,7 @@
 package wire
 
 import (
+	"io"
 	"net/http"
 	"slices"
 	"sync"
@@ -14,12 +15,14 @@ const (
 	// small, so clients that exhaust the Budget do not affect ordinary pulls and pushes.
 	SmallBody   = 64 << 10
 	budgetBytes = 64 << 20
-	// stalledAfter is how long a client may occupy memory that another client needs.
-	stalledAfter = time.Second
+	// A client has stalled if it takes stalledAfter to transfer progressBytes. Smaller steps do not count, or a client
+	// could keep its memory indefinitely.
+	stalledAfter  = time.Second
+	progressBytes = 16 << 10
 )
 
 // A Budget limits the memory that large manifests and lists occupy while clients send or receive them. When it runs
-// out, it interrupts the oldest transfers, so that stalled clients cannot lock others out. The zero value is ready for
+// out, it interrupts stalled transfers, oldest first, so that they cannot lock others out. The zero value is ready for
 // use, and it is safe for concurrent use.
 type Budget struct {
 	mu      sync.Mutex
@@ -39,19 +42,19 @@ type buffer struct {
 type Lease struct {
 	budget    *Budget
 	buffer    *buffer
-	since     time.Time
-	interrupt func() // nil if the request is no longer waiting for its client
+	since     time.Time // last progress
+	interrupt func()    // nil if the request is no longer waiting for its client
 }
 
 // Receive reserves memory for a request body of size bytes. If the memory is needed, the Budget calls interrupt, which
 // must make reading the body fail and must not block. Receive returns an error that asks the client to retry if there
-// is no room. The caller must release the Lease.
+// is no room. The caller must read the body through Lease.Reader, and release the Lease.
 func (b *Budget) Receive(size int64, interrupt func()) (*Lease, error) {
 	return b.lease(&buffer{size: size}, interrupt)
 }
 
-// Send is like Receive, but for a response. It returns the bytes to write to w in place of body, because responses
-// with the same non-zero digest d share their memory.
+// Send is like Receive, but for a response. It returns the bytes to pass to Lease.Write in place of body, because
+// responses with the same non-zero digest d share their memory.
 func (b *Budget) Send(w http.ResponseWriter, d oci.Digest, body []byte) ([]byte, *Lease, error) {
 	l, err := b.lease(&buffer{digest: d, body: body, size: int64(len(body))}, func() {
 		_ = http.NewResponseController(w).SetWriteDeadline(time.Unix(1, 0))
@@ -116,18 +119,72 @@ func (b *Budget) remove(buf *buffer) {
 }
 
 func (buf *buffer) isStalled() bool {
-	newest := buf.leases[len(buf.leases)-1]
-	return newest.interrupt != nil && time.Since(newest.since) >= stalledAfter
+	return !slices.ContainsFunc(buf.leases, func(l *Lease) bool {
+		return l.interrupt == nil || time.Since(l.since) < stalledAfter
+	})
 }
 
-// Received records that the request body is complete, so that an interruption would no longer free its memory.
-func (l *Lease) Received() {
+func (l *Lease) recordProgress() {
+	l.budget.mu.Lock()
+	defer l.budget.mu.Unlock()
+	l.since = time.Now()
+}
+
+// Write writes a response body to w and records the client's progress. It stops if the client has disconnected or was
+// interrupted.
+func (l *Lease) Write(w io.Writer, body []byte) {
+	if l == nil {
+		_, _ = w.Write(body)
+		return
+	}
+
+	for part := range slices.Chunk(body, progressBytes) {
+		if _, err := w.Write(part); err != nil {
+			return
+		}
+		l.recordProgress()
+	}
+}
+
+// Reader returns a reader of a request body that records the client's progress.
+func (l *Lease) Reader(body io.Reader) io.Reader {
+	if l == nil {
+		return body
+	}
+	return &progressReader{body: body, lease: l}
+}
+
+type progressReader struct {
+	body  io.Reader
+	lease *Lease
+	bytes int // read since progress was last recorded
+}
+
+// Read implements io.Reader.
+func (r *progressReader) Read(p []byte) (int, error) {
+	n, err := r.body.Read(p[:min(len(p), progressBytes)]) // a chunked body blocks until it has filled the buffer
+	r.bytes += n
+	if r.bytes >= progressBytes {
+		r.bytes -= progressBytes
+		r.lease.recordProgress()
+	}
+	return n, err
+}
+
+// Received records that the request body is complete, so that an interruption would no longer free its memory. It
+// shrinks the Lease to size bytes.
+func (l *Lease) Received(size int64) {
 	if l == nil {
 		return
 	}
 	l.budget.mu.Lock()
 	defer l.budget.mu.Unlock()
+
 	l.interrupt = nil
+	if size < l.buffer.size && slices.Contains(l.budget.buffers, l.buffer) {
+		l.budget.used -= l.buffer.size - size
+		l.buffer.size = size
+	}
 }
 
 // Release ends the Lease.

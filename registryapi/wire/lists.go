@@ -54,6 +54,6 @@ func (b *Budget) WriteJSON(w http.ResponseWriter, mediaType string, body []byte)
 	w.Header().Set("Content-Type", mediaType)
 	w.Header().Set("Content-Length", strconv.Itoa(len(body)))
 	w.WriteHeader(http.StatusOK)
-	_, _ = w.Write(body) // fails only on disconnect; the server omits the body for HEAD
+	lease.Write(w, body) // the server omits the body for HEAD
 	return nil
 }

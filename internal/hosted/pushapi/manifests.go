@@ -89,9 +89,14 @@ func (h *Handler) readManifest(r *http.Request, body *requestBody) ([]byte, *wir
 	if err != nil {
 		return nil, nil, err
 	}
-	defer lease.Received()
 
 	raw.Grow(int(size) - raw.Len() + bytes.MinRead + 1) // avoids doubling the buffer at the end
-	_, err = raw.ReadFrom(io.LimitReader(body, oci.MaxManifestBytes+1-int64(raw.Len())))
-	return raw.Bytes(), lease, err
+	_, err = raw.ReadFrom(io.LimitReader(lease.Reader(body), oci.MaxManifestBytes+1-int64(raw.Len())))
+
+	manifest := raw.Bytes()
+	if int64(len(manifest)) < size { // free the unused memory
+		manifest = bytes.Clone(manifest)
+	}
+	lease.Received(int64(len(manifest)))
+	return manifest, lease, err
 }
