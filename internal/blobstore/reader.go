@@ -67,7 +67,7 @@ func (r *Reader) verification() *verification {
 // without that piece, or is quarantined if it is hosted.
 //
 // If the index has lost the blob's piece list, corruption is detected only at the last piece, so corrupt data may
-// already have been sent. The entire blob is then deleted, because the corrupt piece cannot be identified.
+// already have been sent. The corrupt piece cannot be identified, so the entire blob is deleted or quarantined.
 func (r *Reader) WriteRange(ctx context.Context, w io.Writer, off, n int64) error {
 	if off < 0 || n < 0 || off+n > r.blob.size {
 		return fmt.Errorf("read blob %s: %d bytes at offset %d are out of range for size %d",
