@@ -29,6 +29,7 @@ func (n *Node) openDataDir() (err error) {
 func (n *Node) openStore() (err error) {
 	cfg := n.cfg.Store
 	cfg.Issuer = n.id
+	cfg.CacheOnly = !n.trust.HasBeenServer()
 
 	// The store may invoke these callbacks before the transfer manager and the tracker exist.
 	cfg.OnCorrupt = func(d oci.Digest, piece int) {

@@ -78,7 +78,7 @@ func (b *blobs) loadDir(algorithm, name string, indexed map[oci.Digest]indexedBl
 
 // loadFile registers a committed blob found on disk. The names argument lists the files in the blob's directory. A blob
 // without a valid metadata file is loaded without repository links. A blob with the wrong size is deleted, or
-// quarantined if it is hosted. A blob whose metadata file is unreadable is hidden, because it may be hosted.
+// quarantined if it is hosted. A blob whose metadata file is unreadable is hidden if it may be hosted.
 func (b *blobs) loadFile(d oci.Digest, file fs.DirEntry, names map[string]bool, indexed map[oci.Digest]indexedBlob) {
 	k, isIndexed := indexed[d]
 	info, err := file.Info()
@@ -100,7 +100,7 @@ func (b *blobs) loadFile(d oci.Digest, file fs.DirEntry, names map[string]bool, 
 		if current := b.stampOf(metadataPath(d)); k.stamp != (stamp{}) && k.stamp == current {
 			e.metadata = k.metadata
 			e.stamp = current
-		} else if err := b.readMetadata(e); err != nil {
+		} else if err := b.readMetadata(e); err != nil && (!b.cfg.CacheOnly || k.metadata.Hosted) {
 			b.hideUnloaded(e, k.metadata, err)
 			return
 		}

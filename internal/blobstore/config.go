@@ -16,6 +16,10 @@ type Config struct {
 	Dir    string // data directory; created if missing
 	Issuer string // this node's ID, recorded in the piece lists it computes
 
+	// CacheOnly means that this node stores no replicas. A blob with unreadable metadata then counts as cached and can
+	// be evicted, unless the index lists it as hosted. The default is false.
+	CacheOnly bool
+
 	MaxBytes      int64   // cache size limit, including partial blobs; active downloads may exceed it; 0 is unlimited
 	MaxHosted     int64   // maximum total size of hosted blobs and uploads; 0 is unlimited
 	MinFreeBytes  int64   // disk space that the cache must leave free; 0 disables the check

@@ -161,3 +161,29 @@ func TestQuarantineAfterStatErrorAtStart(t *testing.T) {
 		wantHosted(t, s, data)
 	})
 }
+
+func TestEvictBlobWithUnreadableMetadata(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		dir := t.TempDir()
+		data := blobstoretest.Data(1, 2*mebi)
+		d := blobstoretest.Digest(data)
+		s := openDir(t, dir, nil)
+		if err := errors.Join(s.Put(t.Context(), d, data, blobstore.Origin{}), s.Close()); err != nil {
+			t.Fatal(err)
+		}
+		blockMetadata(t, dir, d)
+
+		s = openDir(t, dir, func(c *blobstore.Config) {
+			c.CacheOnly = true
+			c.MaxBytes = 2 * mebi
+		})
+		other := blobstoretest.Data(2, mebi)
+		if err := s.Put(t.Context(), blobstoretest.Digest(other), other, blobstore.Origin{}); err != nil {
+			t.Fatal(err)
+		}
+
+		if _, err := os.Stat(strings.TrimSuffix(metadataFile(dir, d), ".meta")); !errors.Is(err, os.ErrNotExist) {
+			t.Errorf("Stat of the blob's file after the cache has filled = %v; want ErrNotExist", err)
+		}
+	})
+}

@@ -234,6 +234,9 @@ func (t *Trust) ID() string { return t.identity.ID }
 // IsServer reports whether this node is a server. It returns false while a server is waiting for its token.
 func (t *Trust) IsServer() bool { return t.identity.Server && !t.lacksServerToken() }
 
+// HasBeenServer reports whether this node is a server, even without its token, or was one when it last ran.
+func (t *Trust) HasBeenServer() bool { return t.identity.Server || t.before.Server }
+
 // Farm returns the fingerprint of the farm's CA, or "" if the node has never had a token.
 func (t *Trust) Farm() string { return t.identity.Farm }
 
