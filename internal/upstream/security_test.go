@@ -443,9 +443,11 @@ func TestStreamValidatesRangeAndEncoding(t *testing.T) {
 		t.Errorf("download with a gzip-encoded response returned %v; want ErrUnavailable", err)
 	}
 
-	headers.Set("Content-Encoding", "aws-chunked")
-	if _, err := fetch(t.Context(), c, digestOf(nil), 100, 10); err != nil {
-		t.Errorf("download with the encoding aws-chunked returned %v; want nil", err)
+	for _, label := range []string{"aws-chunked", "x-gzip", "binary"} {
+		headers.Set("Content-Encoding", label)
+		if _, err := fetch(t.Context(), c, digestOf(nil), 100, 10); err != nil {
+			t.Errorf("download with the encoding %s returned %v; want nil", label, err)
+		}
 	}
 }
 

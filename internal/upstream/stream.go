@@ -8,7 +8,7 @@ import (
 	"log/slog"
 	"math"
 	"net/http"
-	"slices"
+	"strings"
 	"sync/atomic"
 	"syscall"
 
@@ -134,8 +134,9 @@ func (s *Stream) mayRejectRanges(err error) bool {
 
 // accept validates a response against the request and earlier responses, and updates the stream's bounds.
 func (s *Stream) accept(body *response) error {
-	// Some S3-compatible stores repeat the upload's "aws-chunked", although they send the plain bytes.
-	if !slices.Contains([]string{"", "identity", "aws-chunked"}, body.header.Get("Content-Encoding")) {
+	// Engines decode only gzip. Servers also label unchanged data, such as with "aws-chunked" or "x-gzip", so leave any
+	// other label to the verification of the digest.
+	if strings.EqualFold(body.header.Get("Content-Encoding"), "gzip") {
 		return fmt.Errorf("%w: response is compressed, although compression was not requested", oci.ErrUnavailable)
 	}
 	if body.isWebPage(s.request.blob) {
