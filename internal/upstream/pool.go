@@ -7,11 +7,14 @@ import (
 	"net/http"
 	"net/http/httptrace"
 	"net/url"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"time"
 
 	"golang.org/x/time/rate"
+
+	"github.com/pullonce/pullonce/internal/support/hostnet"
 )
 
 // A pool opens a burst of up to preconnectBurst early connections, and then one per preconnectInterval.
@@ -20,9 +23,11 @@ const (
 	preconnectInterval = time.Second
 )
 
-// A pool is an HTTP connection pool that can open connections before they are needed (ADR 47).
+// A pool is an HTTP connection pool that can open connections before they are needed (ADR 47). It retires its
+// connections when a server has moved to another address.
 type pool struct {
-	transport   *http.Transport
+	transport   atomic.Pointer[http.Transport] // see retireAll
+	moves       *moveWatcher
 	preconnects *rate.Limiter
 	// cdn is the origin that served the last redirected blob, or nil. Each pool has its own, so that the redirect
 	// target of an anonymous request never receives the farm's client certificate.
@@ -40,28 +45,35 @@ type dialTarget struct {
 
 type dialTargetKey struct{}
 
-// newPool returns a pool that takes ownership of transport.
-func newPool(transport *http.Transport) *pool {
+// newPool returns a pool that takes ownership of transport. It uses host to look up the servers' names.
+func newPool(transport *http.Transport, host hostnet.Network) *pool {
 	p := &pool{
-		transport:   transport,
 		preconnects: rate.NewLimiter(rate.Every(preconnectInterval), preconnectBurst),
 		conns:       map[string]int{},
 	}
+	p.transport.Store(transport)
+	p.moves = &moveWatcher{host: host, moved: p.retireAll}
 
 	dial := transport.DialContext
 	transport.DialContext = func(ctx context.Context, network, address string) (net.Conn, error) {
 		target, _ := ctx.Value(dialTargetKey{}).(dialTarget)
 		p.addConns(target.address, 1)
-		release := sync.OnceFunc(func() { p.addConns(target.address, -1) })
 		if target.onDial != nil {
 			target.onDial()
 		}
 
 		conn, err := dial(ctx, network, address)
 		if err != nil {
-			release()
+			p.addConns(target.address, -1)
 			return nil, err
 		}
+
+		isProxied := !strings.EqualFold(address, target.address)
+		unwatch := p.moves.watch(ctx, conn, address, isProxied)
+		release := sync.OnceFunc(func() {
+			unwatch()
+			p.addConns(target.address, -1)
+		})
 		return &pooledConn{Conn: conn, release: release}, nil
 	}
 
@@ -70,7 +82,7 @@ func newPool(transport *http.Transport) *pool {
 
 func (p *pool) roundTrip(req *http.Request) (*http.Response, error) {
 	ctx := context.WithValue(req.Context(), dialTargetKey{}, dialTarget{address: hostPort(req.URL)})
-	return p.transport.RoundTrip(req.WithContext(ctx))
+	return p.transport.Load().RoundTrip(req.WithContext(ctx))
 }
 
 // preconnect starts to open an early connection to target's host, unless the pool already has a connection to it. It
@@ -102,7 +114,7 @@ func (p *pool) preconnect(ctx context.Context, target *url.URL) {
 		},
 	})
 
-	if resp, err := p.transport.RoundTrip(newRequest(http.MethodHead, target).WithContext(ctx)); err == nil {
+	if resp, err := p.transport.Load().RoundTrip(newRequest(http.MethodHead, target).WithContext(ctx)); err == nil {
 		_ = resp.Body.Close()
 	}
 }
@@ -120,7 +132,11 @@ func (p *pool) addConns(address string, delta int) int {
 }
 
 // closeIdle closes the idle connections and cancels pending early connections.
-func (p *pool) closeIdle() { p.transport.CloseIdleConnections() }
+func (p *pool) closeIdle() { p.transport.Load().CloseIdleConnections() }
+
+// retireAll makes later requests use new connections. It replaces the transport, because a busy connection would
+// otherwise return to the pool. The old transport closes such a connection when its response ends.
+func (p *pool) retireAll() { p.transport.Swap(p.transport.Load().Clone()).CloseIdleConnections() }
 
 // A pooledConn is a connection that its pool counts until it is closed.
 type pooledConn struct {

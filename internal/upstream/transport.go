@@ -34,7 +34,7 @@ func newTransports(cfg Config, guard *addressGuard, hostCAs *x509.CertPool) (*tr
 		return nil, err
 	}
 
-	plain := newPool(newTransport(cfg, guard, roots))
+	plain := newPool(newTransport(cfg, guard, roots), cfg.Network)
 	if cfg.CertFile == "" {
 		return &transports{plain, plain, roots}, nil
 	}
@@ -46,7 +46,7 @@ func newTransports(cfg Config, guard *addressGuard, hostCAs *x509.CertPool) (*tr
 
 	farm := newTransport(cfg, guard, roots)
 	farm.TLSClientConfig.Certificates = []tls.Certificate{certificate}
-	return &transports{plain, newPool(farm), roots}, nil
+	return &transports{plain, newPool(farm, cfg.Network), roots}, nil
 }
 
 func (t *transports) forIdentity(a *authorizer) *pool {
