@@ -22,6 +22,8 @@
 //	verify.go      verifies that an upstream has content that is hosted or private elsewhere
 //	rejections.go  determines what can still be served after an upstream rejection
 //	copies.go      replicates entries between servers for use during outages
+//	polls.go       records the lookups of keep rules and commands, and the effect of pins, for use during outages
+//	apiroot.go     remembers which upstreams respond to /v2/, to tell an outage from a deletion
 //	former.go      recovers the entries of pinned images after the farm's tokens are replaced
 //	stamp.go       determines which of two entries is newer
 //	identities.go  selects the credentials for a request

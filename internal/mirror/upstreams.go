@@ -56,6 +56,7 @@ func OpenUpstreams(cfg Config, store *blobstore.Store, log *slog.Logger) (*Upstr
 		one.Client.Name = name
 		one.Client.Shared = limit
 		one.Client.HostCAFile = cfg.HostCAFile
+		one.Client.APIRoot = newAPIRootMemory(u.cache, name)
 
 		client, err := upstream.New(one.Client, log.With(slog.String("upstream", name)))
 		if err != nil {

@@ -54,7 +54,8 @@ type registry struct {
 	blobSlots, otherSlots requestSlots
 	limits                []*rate.Limiter
 	unsupported           *recent.Set[feature]
-	hasServedRange        atomic.Bool // see Stream.mayRejectRanges
+	hasServedRange        atomic.Bool  // see Stream.mayRejectRanges
+	apiRootCheckedAt      atomic.Int64 // Unix time, or 0; see learnAPIRoot
 }
 
 // New returns a Client that uses the farm's credentials. It sends no request, so it succeeds even if the upstream is

@@ -56,6 +56,10 @@ type Config struct {
 	// order is public, private, link-local, loopback.
 	PrivateRedirects bool
 
+	// APIRoot remembers whether the registry normally responds to /v2/. If it is nil, which is the default, every 404
+	// means that the content is missing.
+	APIRoot APIRootMemory
+
 	// MaxConcurrent limits the number of concurrent blob downloads. Other requests have a separate limit of the same
 	// size. Default 128.
 	MaxConcurrent int

@@ -25,6 +25,8 @@ var (
 	errNotImplemented = serverStatusError(http.StatusNotImplemented)
 	// errNotPublic indicates that Docker Hub denied access with two different anonymous tokens.
 	errNotPublic = fmt.Errorf("%w", oci.ErrUnauthorized)
+	// errBareNotFound indicates a 404 without a registry's header or error code, which may come from a reverse proxy.
+	errBareNotFound = fmt.Errorf("%w", oci.ErrNotFound)
 	// errWebPage reports a response that is not from a registry, such as the login page of a proxy.
 	errWebPage = fmt.Errorf("%w: response is not from a registry and may be a login page", oci.ErrUnavailable)
 )
@@ -66,8 +68,12 @@ func statusError(resp *http.Response) error {
 	case status == http.StatusForbidden:
 		return oci.ErrDenied
 	case status == http.StatusNotFound || status == http.StatusGone:
-		if readErrorBody(resp).Code == "NAME_UNKNOWN" {
+		code := readErrorBody(resp).Code
+		if code == "NAME_UNKNOWN" {
 			return oci.ErrNameUnknown
+		}
+		if code == "" && status == http.StatusNotFound && resp.Header.Get("Docker-Distribution-Api-Version") == "" {
+			return errBareNotFound
 		}
 		return oci.ErrNotFound
 	case status == http.StatusMethodNotAllowed:

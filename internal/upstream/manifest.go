@@ -39,6 +39,7 @@ func (c *Client) Resolve(
 			return oci.Descriptor{}, nil, c.wrapError(ctx, head.operation, errSchema1)
 		}
 		if ok {
+			c.learnAPIRoot(ctx, path)
 			return d, nil, nil
 		}
 	case errors.Is(err, oci.ErrNotFound) && c.IsDockerHub() && oci.IsCosignTag(ref):
@@ -117,6 +118,7 @@ func (c *Client) getManifest(ctx context.Context, r request, wanted oci.Digest) 
 		return oci.Descriptor{}, nil, c.wrapError(ctx, r.operation, err)
 	}
 
+	c.learnAPIRoot(ctx, r.repository)
 	return d, raw, nil
 }
 

@@ -30,7 +30,7 @@ func (c *Client) recordQuota(r request, resp *http.Response) {
 		return
 	}
 
-	isDownload := r.method == http.MethodGet && resp.StatusCode == http.StatusOK
+	isDownload := r.method == http.MethodGet && r.repository != "" && resp.StatusCode == http.StatusOK
 	if isDownload || r.authorizer == c.As(Farm()).authorizer(r.repository) {
 		r.authorizer.quota.Store(&reportedQuota{quota, time.Now()})
 	}

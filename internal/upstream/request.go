@@ -196,7 +196,12 @@ func (c *Client) send(ctx context.Context, r request) (*http.Response, error) {
 	if isRedirect(resp) {
 		return c.followRedirects(ctx, r, resp)
 	}
-	return discardOnError(resp, statusError(resp))
+
+	resp, err = discardOnError(resp, statusError(resp))
+	if errors.Is(err, errBareNotFound) && r.kind != kindPing && c.hasLostAPIRoot(ctx) {
+		return nil, errNoRegistry
+	}
+	return resp, err
 }
 
 // sendToRegistry sends r to the registry itself and returns the response, which may have an error status. If r is

@@ -1,0 +1,32 @@
+package mirror
+
+import (
+	"time"
+
+	"github.com/pullonce/pullonce/internal/oci"
+)
+
+// An apiRootMemory implements upstream.APIRootMemory for one upstream. It stores the result in the form of a repository
+// link, so that it survives a restart and reaches the other servers.
+type apiRootMemory struct {
+	cache *entryCache
+	key   cacheKey
+}
+
+func newAPIRootMemory(cache *entryCache, upstream string) apiRootMemory {
+	roots := oci.Repository{Upstream: "pullonce.invalid", Path: "api-roots"}
+	return apiRootMemory{cache, blobKey(roots, oci.FromBytes(oci.SHA256, []byte(upstream)))}
+}
+
+func (m apiRootMemory) Exists() bool {
+	e, ok := m.cache.get(m.key)
+	return ok && !e.Gone
+}
+
+func (m apiRootMemory) Set(exists bool) {
+	if exists {
+		m.cache.set(m.key, entry{Digest: m.key.ref.Digest, At: time.Now()})
+	} else {
+		m.cache.remove(m.key)
+	}
+}
