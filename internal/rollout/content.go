@@ -34,6 +34,9 @@ type content struct {
 	// attested is true if the index has attestations for the requested platforms. The other fields do not include those
 	// attestations.
 	attested bool
+	// otherBuilds lists the manifests that were not chosen, but have the OS and architecture of a requested platform.
+	// The other fields do not include them.
+	otherBuilds []oci.Digest
 }
 
 type manifestReader func(d oci.Digest) (mediaType string, raw []byte, err error)
@@ -87,6 +90,7 @@ func (c *content) add(read manifestReader, d oci.Digest, platforms []string) ([]
 		if len(platforms) > 0 && len(attestationsOf(raw, chosen)) > 0 {
 			c.attested = true
 		}
+		c.otherBuilds = append(c.otherBuilds, otherBuilds(raw, platforms, chosen)...)
 		return chosen, err
 	}
 
@@ -190,6 +194,26 @@ func choosePlatforms(raw []byte, platforms []string) (chosen []oci.Digest, err e
 	}
 
 	return chosen, nil
+}
+
+// maxOtherBuilds limits the result of otherBuilds.
+const maxOtherBuilds = 8
+
+// otherBuilds parses raw as an index and returns the manifests that an engine on one of the platforms may prefer to the
+// chosen ones, such as a variant for a newer processor or a copy with zstd layers.
+func otherBuilds(raw []byte, platforms []string, chosen []oci.Digest) (others []oci.Digest) {
+	var index struct{ Manifests []indexEntry }
+	_ = json.Unmarshal(raw, &index) // choosePlatforms reports the error
+
+	for _, e := range index.Manifests {
+		isRequested := func(platform string) bool {
+			return strings.HasPrefix(platform+"/", e.Platform.OS+"/"+e.Platform.Architecture+"/")
+		}
+		if e.Platform != nil && slices.ContainsFunc(platforms, isRequested) && !slices.Contains(chosen, e.Digest) {
+			others = append(others, e.Digest)
+		}
+	}
+	return others[:min(len(others), maxOtherBuilds)]
 }
 
 // checkConfigPlatform parses raw as an image configuration, and returns errNoPlatform unless it matches every platform.

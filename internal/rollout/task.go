@@ -70,6 +70,8 @@ type taskState struct {
 	reserved bool    // cache space is reserved; false after a failed attempt
 	done     bool
 	err      error // from the last attempt
+
+	pulledBuilds map[oci.Digest]int64 // see Warmer.findPulledBuilds
 }
 
 func newTask(g target, stored content) *task {
@@ -410,6 +412,11 @@ func (wr *Warmer) checkSpace(wanted map[oci.Digest]int64, capacity int64) error 
 		s := t.state()
 		for d, size := range s.content.sizes {
 			if _, err := wr.deps.Store.Stat(d); err == nil || s.reserved {
+				sizes[d] = size
+			}
+		}
+		for d, size := range s.pulledBuilds {
+			if wr.isStored(d) {
 				sizes[d] = size
 			}
 		}

@@ -168,6 +168,9 @@ func (wr *Warmer) update() map[target]*task {
 		}
 	}
 
+	for _, t := range tasks {
+		wr.findPulledBuilds(t)
+	}
 	for g, t := range old {
 		if tasks[g] == nil {
 			close(t.removed)
@@ -204,6 +207,15 @@ func (wr *Warmer) storedPart(g target) content {
 	return c
 }
 
+// findPulledBuilds records which other builds of a pinned image this node has stored. An engine may prefer such a
+// build, so the node protects it too. It fetches nothing, because a pin must not wait for a build that no host uses.
+func (wr *Warmer) findPulledBuilds(t *task) {
+	if others := t.state().content.otherBuilds; t.target.pinned && len(others) > 0 {
+		c, _ := readManifests(wr.deps.Store.PeekManifest, slices.Clone(others), t.target.platformList())
+		t.update(func(s *taskState) { s.pulledBuilds = c.sizes })
+	}
+}
+
 // currentTasks returns the tasks from the last update. The caller must not change the map.
 func (wr *Warmer) currentTasks() map[target]*task {
 	wr.mu.Lock()
@@ -216,6 +228,7 @@ func (wr *Warmer) protect() {
 	kept := map[oci.Digest]int64{}
 	for _, t := range wr.currentTasks() {
 		maps.Copy(kept, t.state().content.sizes)
+		maps.Copy(kept, t.state().pulledBuilds)
 	}
 	wr.deps.Store.Keep(kept)
 }

@@ -82,8 +82,9 @@ func TestKeepWarmFollowsTagAndRespectsPinsAndBlocks(t *testing.T) {
 	})
 }
 
-// A pin protects one build for each platform. rollouts.md advises a keep rule on the servers for the other variants.
-// That rule must follow a new pin, and its builds must survive cache pressure and an upstream outage.
+// A pin fetches one build for each platform, and protects the other builds that hosts have pulled. rollouts.md advises
+// a keep rule on the servers for the remaining variants. That rule must follow a new pin. All these builds must survive
+// cache pressure and an upstream outage.
 func TestKeepWarmProtectsListedVariants(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 1, Change: func(_ int, c *node.Config) {
@@ -92,7 +93,7 @@ func TestKeepWarmProtectsListedVariants(t *testing.T) {
 			c.Store.Floor = 0
 		}})
 		deploy := func(seed uint64) (builds []*images.Image) {
-			for i, variant := range []string{"", "v2", "v3"} {
+			for i, variant := range []string{"", "v2", "v3", "v4"} {
 				build, err := images.Build(t.Context(), t.TempDir(), images.Spec{
 					Layers:   images.RandomLayers(seed+uint64(i), 300<<10),
 					Platform: ocispec.Platform{OS: "linux", Architecture: "amd64", Variant: variant},
@@ -125,7 +126,7 @@ func TestKeepWarmProtectsListedVariants(t *testing.T) {
 		}
 		f.Hub.MustFault(hub.Fault{Do: hub.Down})
 
-		for i, want := range []bool{true, false, true} {
+		for i, want := range []bool{true, true, true, false} {
 			if err := pull(i); (err == nil) != want {
 				t.Errorf("pull of %+v during the outage = %v; want success: %t", builds[i].Platform, err, want)
 			}
