@@ -299,8 +299,23 @@ func (s upstreamBackend) allowPeer(ctx context.Context) error {
 	return nil
 }
 
+// lookUpForFarm looks up the backend's repository link, with credentials if necessary. It first tries without them if
+// the link was public, or is unknown and belongs to a public manifest. If the repository has become private,
+// credentials would make that link private while the image's other parts stay public, and an anonymous pull would fail
+// halfway.
+func (s upstreamBackend) lookUpForFarm(ctx context.Context) (entry, error) {
+	_, isKnown := s.m.cache.get(s.cacheKey)
+	isListed := !isKnown && !s.m.upstreams.listings.listedIn(s.cacheKey).IsZero()
+	if s.m.upstreams.wasPublic(s.cacheKey) || isListed {
+		if e, err := s.m.names.lookUp(ctx, s.cacheKey, withoutCredentials); err == nil {
+			return e, nil
+		}
+	}
+	return s.m.names.lookUp(ctx, s.cacheKey, withCredentials)
+}
+
 func (s upstreamBackend) readManifest(ctx context.Context) (Manifest, error) {
-	e, err := s.m.names.lookUp(ctx, s.cacheKey, withCredentials)
+	e, err := s.lookUpForFarm(ctx)
 	if err == nil {
 		s.m.upstreams.listings.record(s.repo, e)
 	}
@@ -311,12 +326,12 @@ func (s upstreamBackend) blobSize(ctx context.Context) (int64, error) {
 	if info, err := s.m.store.Stat(s.ref.Digest); err == nil {
 		return info.Size, nil
 	}
-	repoLink, err := s.m.names.lookUp(ctx, s.cacheKey, withCredentials)
+	repoLink, err := s.lookUpForFarm(ctx)
 	return repoLink.Size, err
 }
 
 func (s upstreamBackend) confirmRepoLink(ctx context.Context) error {
-	_, err := s.m.names.lookUp(ctx, s.cacheKey, withCredentials)
+	_, err := s.lookUpForFarm(ctx)
 	return err
 }
 
