@@ -14,6 +14,7 @@ import (
 	"github.com/pullonce/pullonce/internal/farm/member"
 	"github.com/pullonce/pullonce/internal/farm/trust"
 	"github.com/pullonce/pullonce/internal/mirror"
+	"github.com/pullonce/pullonce/internal/rollout"
 )
 
 var (
@@ -73,7 +74,7 @@ func (n *Node) adoptDataDir() error {
 // forgetFarm discards the state received from the previous farm's servers. It keeps blobs, because they are verified by
 // digest.
 func (n *Node) forgetFarm() error {
-	mirror.ForgetFarm(n.store, n.server)
+	mirror.ForgetFarm(n.store, n.server, rollout.RemovalRecord)
 	var errs []error
 	for _, name := range []string{addressesFile, planFile, savingsFile} {
 		errs = append(errs, os.RemoveAll(filepath.Join(n.cfg.DataDir, name)))

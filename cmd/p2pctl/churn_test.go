@@ -159,7 +159,7 @@ func TestImageRemoveReportsHostThatStayedOff(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 1})
 		server, agent := f.Nodes[0], f.Nodes[1]
-		image := testfarm.PutImage(t, f, 1, web, "stable", 2048)
+		testfarm.PutImage(t, f, 1, web, "stable", 2048)
 		testfarm.NoError(t, testfarm.PullImage(t.Context(), agent, web, "stable"))
 		time.Sleep(time.Minute) // let the catalog record the hosts
 
@@ -170,7 +170,7 @@ func TestImageRemoveReportsHostThatStayedOff(t *testing.T) {
 		a, out := appAt(t, server)
 		err := a.showImageCommand(t.Context(), imageapi.Remove, imageapi.Request{Images: []string{webStable}},
 			removedText)
-		for _, want := range []string{agent.Name(), "p2pctl image rm docker.io/team/web@" + image.Digest.String()} {
+		for _, want := range []string{agent.Name(), "remove the image when they reconnect"} {
 			if !errors.Is(err, errDegraded) || !strings.Contains(out.String(), want) {
 				t.Errorf("image rm = %v and printed %q; want exit code 3 and %q", err, out, want)
 			}

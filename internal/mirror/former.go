@@ -26,10 +26,11 @@ const (
 	formerPrivateStamp = 1
 )
 
-// ForgetFarm discards the entries in store. On a server, it sets the repository links aside. It is idempotent.
-func ForgetFarm(store *blobstore.Store, isServer bool) {
+// ForgetFarm discards the records in store, except those of the kinds in keep. On a server, it sets the repository
+// links aside. It is idempotent.
+func ForgetFarm(store *blobstore.Store, isServer bool, keep ...string) {
 	if !isServer {
-		store.DropRecords()
+		store.DropRecords(keep...)
 		return
 	}
 
@@ -41,7 +42,7 @@ func ForgetFarm(store *blobstore.Store, isServer bool) {
 			}
 		}
 	}
-	store.DropRecords(formerRecord)
+	store.DropRecords(append(keep, formerRecord)...)
 }
 
 // reinstatePinned is called after a lookup of k has failed with lookupErr. If k is part of a pinned image, it

@@ -491,6 +491,17 @@ func (c Images) ExpireTag(image oci.Image, at time.Time) {
 	}
 }
 
+// LinkedAt returns when the link between repo and the blob or manifest d was last confirmed, according to this node's
+// entries. It returns the zero time if there is no link.
+func (c Images) LinkedAt(repo oci.Repository, d oci.Digest) (at time.Time) {
+	for _, k := range []cacheKey{digestKey(repo, d), blobKey(repo, d)} {
+		if e, ok := c.m.cache.get(k); ok && !e.Gone && e.stampTime().After(at) {
+			at = e.stampTime()
+		}
+	}
+	return at
+}
+
 // RemoveRepoLink removes the link between repo and the blob or manifest d. It also clears the repository's list of
 // recently served manifests.
 func (c Images) RemoveRepoLink(repo oci.Repository, d oci.Digest) {

@@ -142,8 +142,9 @@ func (c *cache) remove(ctx context.Context, image oci.Image, parts []oci.Digest)
 	}
 
 	staysOpen := c.partsOfProtectedOpenImages(ctx, image.Repository)
-	c.deps.Images.ForgetTags(image)
-	c.deps.Images.RemoveRepoLink(image.Repository, image.Digest)
+	if slices.Contains(parts, image.Digest) {
+		c.deps.Images.ForgetTags(image)
+	}
 	for _, d := range parts {
 		if unlinked[d] || d == image.Digest {
 			c.deps.Images.RemoveRepoLink(image.Repository, d)

@@ -259,8 +259,8 @@ func (o *Operator) Retag(ctx context.Context, q imageapi.Request) (imageapi.Resu
 }
 
 // Remove removes the first image in q.Images and returns the removed names. Hosted and imported images are removed from
-// the catalog. Cached images are removed from all reachable members. Remove returns imageapi.ErrRefused if the image is
-// pinned, unless it was imported.
+// the catalog. Cached images are removed from all reachable members, and from the others when they return. Remove
+// returns imageapi.ErrRefused if the image is pinned, unless it was imported.
 func (o *Operator) Remove(ctx context.Context, q imageapi.Request) (out imageapi.Result, err error) {
 	images, p, err := o.begin(ctx, q, false)
 	if err != nil {
@@ -295,14 +295,18 @@ func (o *Operator) Remove(ctx context.Context, q imageapi.Request) (out imageapi
 
 	// A layer's owner may not have the manifest, so send every member the image's full list of digests.
 	c, _ := readContent(o.heldManifests(ctx), image.Digest, nil)
-	if len(c.sizes) == 0 && image.Tag == "" {
+	parts := slices.Collect(maps.Keys(c.sizes))
+	if len(parts) == 0 { // an operator may repeat the command after every host has removed the manifests
+		parts = p.removedParts(image)
+	}
+	if len(parts) == 0 && image.Tag == "" {
 		return out, fmt.Errorf("cannot remove %s from the cache: %w", image, oci.ErrNotFound)
 	}
 
-	if _, err := o.commit(ctx, change{Kind: changeRemove, Images: []oci.Image{image}}); err != nil {
+	if _, err := o.commit(ctx, change{Kind: changeRemove, Images: []oci.Image{image}, Parts: parts}); err != nil {
 		return out, err
 	}
-	failed := o.removeCached(ctx, image, slices.Collect(maps.Keys(c.sizes)))
+	failed := o.removeCached(ctx, image, parts)
 
 	out = o.describe(imageapi.Image{Name: image})
 	out.Failed = failed

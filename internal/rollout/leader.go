@@ -34,6 +34,7 @@ type change struct {
 	Ended      []oci.Image
 	Public     []oci.Image
 	RolledBack []oci.Image
+	Parts      []oci.Digest
 }
 
 const (
@@ -69,7 +70,7 @@ func (l *leader) apply(ctx context.Context, q change) (removed []oci.Image, _ er
 	isRemoval := q.Kind == changeRemove || q.Kind == changeRemoveImport
 	switch {
 	case isRemoval && len(q.Images) == 1:
-		return l.remove(ctx, q.Images[0], q.Kind == changeRemoveImport)
+		return l.remove(ctx, q.Images[0], q.Parts, q.Kind == changeRemoveImport)
 	case q.Kind == changeRetag && len(q.Images) == 1:
 		return nil, l.deps.Hosted.Retag(ctx, q.Images[0], q.Node)
 	case q.Kind == changeSetTags:
@@ -253,8 +254,10 @@ func decideWarmupJob(v catalog.View, w warmupJob, extend bool) (catalog.Action, 
 var errTooManyWarmupJobs = fmt.Errorf("%w: too many images are kept warm", imageapi.ErrRefused)
 
 // remove deletes an imported or hosted image and its warm-up jobs, and returns the removed names. For a cached image,
-// it deletes only the warm-up jobs and running-image records.
-func (l *leader) remove(ctx context.Context, image oci.Image, isImport bool) (removed []oci.Image, err error) {
+// it deletes only the warm-up jobs and running-image records, and adds the removal of its parts to the plan.
+func (l *leader) remove(
+	ctx context.Context, image oci.Image, parts []oci.Digest, isImport bool,
+) (removed []oci.Image, err error) {
 	switch {
 	case isImport:
 		removed, err = l.deps.Hosted.RemoveImport(ctx, image)
@@ -262,6 +265,9 @@ func (l *leader) remove(ctx context.Context, image oci.Image, isImport bool) (re
 		removed, err = l.deps.Hosted.Remove(ctx, image)
 	default:
 		removed = []oci.Image{image.ByDigest()}
+		err = l.transact(ctx, func(v catalog.View) ([]catalog.Action, error) {
+			return recordRemoval(v, image, parts), nil
+		})
 	}
 	if err != nil {
 		return nil, err

@@ -15,8 +15,8 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// An imagePlan is the desired state of the farm's images: pins, warm-up jobs and blocks. It is immutable. Config.File
-// stores it as JSON.
+// An imagePlan is the desired state of the farm's images: pins, warm-up jobs, blocks and removals. It is immutable.
+// Config.File stores it as JSON.
 type imagePlan struct {
 	Hash       []byte                     `json:"hash"` // hash from the catalog; nil if it may be outdated
 	Pins       map[oci.Image]imageapi.Pin `json:"pins"` // by name without digest
@@ -26,6 +26,8 @@ type imagePlan struct {
 	Blocks  blocklist `json:"blocks,omitempty"`
 	// Earlier maps each pinned tag to the previous digests that this node has seen, newest first.
 	Earlier map[oci.Image][]oci.Digest `json:"earlier,omitempty"`
+	// Removals lists the most recent removals of cached images, oldest first. They are not saved to disk.
+	Removals []removal `json:"-"`
 }
 
 // A warmupJob tells some hosts to fetch an image and keep it cached. The catalog stores it as a setting, in JSON.
@@ -103,6 +105,10 @@ func parsePlan(from catalog.Plan) *imagePlan {
 	}
 
 	for _, s := range from.Warms {
+		if r, ok := parseRemoval(s); ok {
+			p.Removals = append(p.Removals, r)
+		}
+
 		var w warmupJob
 		if json.Unmarshal(s.Value, &w) != nil {
 			continue
@@ -174,6 +180,7 @@ func (p *imagePlan) withoutExpired() *imagePlan {
 	rest.Imports = p.Imports
 	rest.Blocks = p.Blocks
 	rest.Earlier = p.Earlier
+	rest.Removals = p.Removals
 	return rest
 }
 

@@ -12,6 +12,7 @@ import (
 	"github.com/pullonce/pullonce/internal/farm/peerid"
 	"github.com/pullonce/pullonce/internal/imageapi"
 	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/internal/support/iolock"
 	rolloutpb "github.com/pullonce/pullonce/proto/rollout"
 )
 
@@ -25,6 +26,7 @@ type server struct {
 	cache      *cache
 	leader     *leader
 	slots      *slots
+	removing   iolock.Mutex // serializes removals from the cache
 }
 
 // Register registers the Rollout service with a gRPC server. Errors are converted to gRPC errors here rather than in
@@ -170,15 +172,21 @@ func (s *server) RemoveCached(
 		return nil, err
 	}
 
-	// Stop the image's tasks first, because they would keep its layers public and fetch it again. Do not wait for the
-	// catalog replica instead, because a pull could meanwhile copy the image to a host that has already removed it.
-	for _, d := range append(digests, image.Digest) {
-		s.warmer.removed.Add(image.ByDigest().At(d))
+	s.removing.Lock()
+	defer s.removing.Unlock()
+	if !slices.Contains(digests, image.Digest) { // no node has the manifest
+		digests = append(digests, image.Digest)
 	}
-	if _, err := s.Sync(ctx, &rolloutpb.SyncRequest{}); err != nil {
+	if err := s.remove(ctx, image, digests); err != nil {
 		return nil, err
 	}
-	return &rolloutpb.RemoveCachedReply{}, s.cache.remove(ctx, image, digests)
+
+	for _, r := range s.follower.latest().plan.Removals {
+		if r.image == image.ByDigest() {
+			s.markApplied(r)
+		}
+	}
+	return &rolloutpb.RemoveCachedReply{}, nil
 }
 
 func (s *server) Change(ctx context.Context, q *rolloutpb.ChangeRequest) (*rolloutpb.ChangeReply, error) {

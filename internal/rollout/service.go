@@ -82,6 +82,8 @@ func (s *Service) Run(ctx context.Context) error {
 	work.Go(func() { s.follower.run(ctx, s.planChanged) })
 	work.Go(func() { pulls.run(ctx) })
 	work.Go(func() { s.reportRunning(ctx) })
+	checkRemovals := make(chan struct{}, 1)
+	work.Go(func() { s.server.applyMissedRemovals(ctx, checkRemovals) })
 
 	for {
 		next := s.cfg.PollInterval
@@ -101,6 +103,7 @@ func (s *Service) Run(ctx context.Context) error {
 				work.Go(func() { s.Warmer.runTask(ctx, t) })
 			}
 		}
+		chans.Notify(checkRemovals)
 		s.leader.deleteExpired(ctx)
 
 		select {

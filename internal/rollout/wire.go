@@ -62,6 +62,7 @@ func (c change) encode() *rolloutpb.ChangeRequest {
 		Automatic:  c.Automatic,
 		Replace:    c.Replace,
 		Ended:      oci.Strings(c.Ended),
+		Parts:      oci.Strings(c.Parts),
 		Public:     oci.Strings(c.Public),
 		RolledBack: oci.Strings(c.RolledBack),
 	}
@@ -86,6 +87,7 @@ func decodeChange(q *rolloutpb.ChangeRequest) (change, error) {
 	images, imagesErr := parseAll(q.GetImages(), oci.ParseImage)
 	ifPinned, pinsErr := parseAll(q.GetIfPinned(), oci.ParseImage)
 	ended, endedErr := parseAll(q.GetEnded(), oci.ParseImage)
+	parts, partsErr := parseAll(q.GetParts(), oci.ParseDigest)
 	public, publicErr := parseAll(q.GetPublic(), oci.ParseImage)
 	rolledBack, rolledBackErr := parseAll(q.GetRolledBack(), oci.ParseImage)
 	block, blockErr := decodeBlock(q.GetBlock())
@@ -106,9 +108,10 @@ func decodeChange(q *rolloutpb.ChangeRequest) (change, error) {
 		Replace:    q.GetReplace(),
 		Block:      block,
 		Ended:      ended,
+		Parts:      parts,
 		Public:     public,
 		RolledBack: rolledBack,
-	}, errors.Join(imagesErr, pinsErr, endedErr, publicErr, rolledBackErr, blockErr)
+	}, errors.Join(imagesErr, pinsErr, endedErr, partsErr, publicErr, rolledBackErr, blockErr)
 }
 
 func decodeBlock(b *rolloutpb.Block) (imageapi.Block, error) {

@@ -54,6 +54,7 @@ func TestChangeEncodingRoundTrip(t *testing.T) {
 		Automatic:  true,
 		Replace:    true,
 		Ended:      []oci.Image{stable.At(v2)},
+		Parts:      []oci.Digest{v2},
 		Public:     []oci.Image{stable.At(v1)},
 		RolledBack: []oci.Image{stable.At(v2)},
 		Block: imageapi.Block{
@@ -83,6 +84,7 @@ func TestDecodeChangeRejectsInvalidNames(t *testing.T) {
 		{Images: []string{"docker.io/../x"}},
 		{IfPinned: []string{""}},
 		{Ended: []string{"sha256:12"}},
+		{Parts: []string{"sha256:12"}},
 		{Block: &rolloutpb.Block{}},
 	} {
 		if _, err := decodeChange(q); err == nil {

@@ -1427,6 +1427,7 @@ type ChangeRequest struct {
 	Ended         []string               `protobuf:"bytes,15,rep,name=ended,proto3" json:"ended,omitempty"`                             // block: images whose pins and warm-up jobs are removed
 	Public        []string               `protobuf:"bytes,16,rep,name=public,proto3" json:"public,omitempty"`                           // pin: the images that the upstream supplies without credentials
 	RolledBack    []string               `protobuf:"bytes,17,rep,name=rolled_back,json=rolledBack,proto3" json:"rolled_back,omitempty"` // pin: the versions that a rollback leaves
+	Parts         []string               `protobuf:"bytes,18,rep,name=parts,proto3" json:"parts,omitempty"`                             // remove: the digests of a cached image's manifests and blobs
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1576,6 +1577,13 @@ func (x *ChangeRequest) GetPublic() []string {
 func (x *ChangeRequest) GetRolledBack() []string {
 	if x != nil {
 		return x.RolledBack
+	}
+	return nil
+}
+
+func (x *ChangeRequest) GetParts() []string {
+	if x != nil {
+		return x.Parts
 	}
 	return nil
 }
@@ -2247,7 +2255,7 @@ const file_proto_rollout_rollout_proto_rawDesc = "" +
 	"\x04name\x18\x04 \x01(\tR\x04name\x12\x16\n" +
 	"\x06reason\x18\x05 \x01(\tR\x06reason\x12\x19\n" +
 	"\bsince_ns\x18\x06 \x01(\x03R\asinceNs\x12\"\n" +
-	"\frepositories\x18\a \x03(\tR\frepositories\"\xa1\x06\n" +
+	"\frepositories\x18\a \x03(\tR\frepositories\"\xb7\x06\n" +
 	"\rChangeRequest\x128\n" +
 	"\x04kind\x18\x01 \x01(\x0e2$.pullonce.rollout.ChangeRequest.KindR\x04kind\x12\x16\n" +
 	"\x06images\x18\x02 \x03(\tR\x06images\x12\x12\n" +
@@ -2268,7 +2276,8 @@ const file_proto_rollout_rollout_proto_rawDesc = "" +
 	"\x05ended\x18\x0f \x03(\tR\x05ended\x12\x16\n" +
 	"\x06public\x18\x10 \x03(\tR\x06public\x12\x1f\n" +
 	"\vrolled_back\x18\x11 \x03(\tR\n" +
-	"rolledBack\"\x88\x02\n" +
+	"rolledBack\x12\x14\n" +
+	"\x05parts\x18\x12 \x03(\tR\x05parts\"\x88\x02\n" +
 	"\x04Kind\x12\x14\n" +
 	"\x10KIND_UNSPECIFIED\x10\x00\x12\f\n" +
 	"\bKIND_PIN\x10\x01\x12\x0e\n" +

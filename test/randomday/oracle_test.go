@@ -377,11 +377,11 @@ func (m *model) blocked(v *version, incomplete bool) {
 	}
 }
 
-// removed records that v was removed from all running hosts.
+// removed records that v was removed. Hosts that are off remove it when they return.
 func (m *model) removed(v *version) {
 	v.available = false
 	v.warm = false
-	v.exposed = v.exposed && m.farm.serversOff > 0 // exception: a host missed a removal
+	v.exposed = false
 	v.hasUnlistedBlobs = v.hasUnlistedBlobs && !v.hasManifest
 	v.hasManifest = false
 

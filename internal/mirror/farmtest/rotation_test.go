@@ -341,3 +341,25 @@ func TestFormerLinksExpireAfterOneWeek(t *testing.T) {
 		m.wantHidden(image)
 	})
 }
+
+// The restored catalog lists earlier removals. They must not delete an image that has been pulled again since (P15).
+func TestTokenRotationDoesNotRepeatRemoval(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		m := startMirrorFarm(t, testfarm.Options{Servers: 1, Agents: 1})
+		m.Hub.SetPublic(testfarm.SecretRepo)
+		m.pinImage() // gives the catalog something to restore
+		testfarm.PutImage(t, m.Farm, 9410, testfarm.SecretRepo, "2", 4000)
+		m.wantPull("2")
+		testfarm.RunImageCommand(t, m.Farm, imageapi.Remove, testfarm.SecretRepo+":2", imageapi.Request{})
+		time.Sleep(time.Minute)
+		m.wantPull("2")
+
+		m.rotate()
+		time.Sleep(2 * time.Minute)
+		m.Hub.Reset()
+		m.wantPull("2")
+		if got := m.Hub.Stats().BlobBytes; got != 0 {
+			t.Errorf("the upstream sent %d bytes after the rotation; want none", got)
+		}
+	})
+}

@@ -6,6 +6,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/pullonce/pullonce/internal/admin/adminapi"
 	"github.com/pullonce/pullonce/internal/imageapi"
 	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/internal/rollout/p2pengineapi"
@@ -154,5 +155,38 @@ func TestRemoveRevokesImageOnReturningServer(t *testing.T) {
 		r.Settle()
 		r.remove()
 		r.wantRevoked("after the removal")
+	})
+}
+
+// A host that was drained, and therefore received no call, removes the image when it returns (P6).
+func TestRemoveRevokesImageOnDrainedHost(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 1})
+		image := testfarm.PutImage(t, f, 13310, testfarm.Web, "stable", 2048)
+		r := runningImage{f, t, f.Agents()[0], testfarm.WebImageRef(image), image}
+		for _, n := range f.Nodes {
+			testfarm.NoError(t, testfarm.PullImage(t.Context(), n, testfarm.Web, "stable"))
+		}
+
+		_, err := r.agent.Admin().DrainNode(t.Context(), r.agent.ID(), false)
+		testfarm.NoError(t, err)
+		f.Eventually("the agent to finish draining", func() bool {
+			d, err := r.agent.Admin().DrainProgress(t.Context(), r.agent.ID(), adminapi.DefaultQueryTimeout)
+			return err == nil && d.Drained
+		})
+		r.agent.Stop()
+		time.Sleep(time.Minute)
+
+		r.makePrivate()
+		r.remove()
+		time.Sleep(time.Minute)
+		r.agent.Start()
+		f.Settle()
+		time.Sleep(3 * time.Second)
+
+		r.wantRevoked("after the host returned")
+		if got := testfarm.RunImageCommand(t, f, imageapi.List, "", imageapi.Request{}).Images; len(got) > 0 {
+			t.Errorf("images after the host returned = %+v; want none", got)
+		}
 	})
 }

@@ -1,0 +1,163 @@
+package rollout
+
+import (
+	"context"
+	"encoding/json"
+	"log/slog"
+	"maps"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/catalog"
+	"github.com/pullonce/pullonce/internal/catalog/state"
+	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/internal/support/sleep"
+	rolloutpb "github.com/pullonce/pullonce/proto/rollout"
+)
+
+const (
+	// removalKeys is the prefix of the settings that store removals. The keys continue with "TIME IMAGE", and the
+	// values list the image's parts. Earlier releases distribute these settings with the plan, but cannot decode them
+	// as warm-up jobs and therefore ignore them.
+	removalKeys = state.WarmKeys + "-removed/"
+	// removalTime is the layout of the time in a key. It sorts chronologically.
+	removalTime = "2006-01-02T15:04:05.000000000Z"
+	// maxRemovalBytes limits the size of all removals in the plan. The oldest are dropped first.
+	maxRemovalBytes = maxPlanBytes / 8
+	// maxRemovedParts keeps a removal within the size limit of one setting.
+	maxRemovedParts = 400
+	// removalCallWait is how long a node leaves a new removal to the command's own call.
+	removalCallWait = 10 * time.Second
+)
+
+// RemovalRecord is the kind of the store's records that show which removals this node has applied. The node must keep
+// them when it moves to another farm. Otherwise, a restored catalog would delete images that have been pulled again.
+const RemovalRecord = "removal"
+
+// A removal records that an operator has removed a cached image. It is part of the plan, so that a host that was off,
+// drained or unreachable removes its copy when it returns.
+type removal struct {
+	key   string
+	at    time.Time
+	image oci.Image
+	parts []oci.Digest
+}
+
+func parseRemoval(s catalog.Setting) (r removal, ok bool) {
+	rest, isRemoval := strings.CutPrefix(s.Key, removalKeys)
+	at, name, _ := strings.Cut(rest, " ")
+	if !isRemoval || json.Unmarshal(s.Value, &r.parts) != nil {
+		return r, false
+	}
+
+	var timeErr, nameErr error
+	r.key = s.Key
+	r.at, timeErr = time.Parse(removalTime, at)
+	r.image, nameErr = oci.ParseImage(name)
+	return r, timeErr == nil && nameErr == nil
+}
+
+// recordRemoval returns the actions that add the removal of image to the plan, and drop the oldest removals if there
+// are too many.
+func recordRemoval(v catalog.View, image oci.Image, parts []oci.Digest) []catalog.Action {
+	digests := []oci.Digest{image.Digest}
+	for _, d := range parts {
+		if d != image.Digest && len(digests) < maxRemovedParts {
+			digests = append(digests, d)
+		}
+	}
+
+	key := removalKeys + time.Now().UTC().Format(removalTime) + " " + image.ByDigest().String()
+	raw, _ := json.Marshal(digests) //nolint:errchkjson // it has only digests
+	actions := []catalog.Action{catalog.SetSetting{Key: key, Value: raw}}
+
+	excess := settingBytes(v, removalKeys) + len(key) + len(raw) - maxRemovalBytes
+	for s := range v.Settings(removalKeys, "") {
+		if excess <= 0 {
+			break
+		}
+		excess -= len(s.Key) + len(s.Value)
+		actions = append(actions, catalog.SetSetting{Key: s.Key})
+	}
+	return actions
+}
+
+// removedParts returns the parts of image according to its latest removal, or nil if the plan has none.
+func (p *imagePlan) removedParts(image oci.Image) []oci.Digest {
+	for _, r := range slices.Backward(p.Removals) {
+		if r.image == image.ByDigest() {
+			return r.parts
+		}
+	}
+	return nil
+}
+
+// remove removes the given parts of an image from this node's cache. The caller must hold s.removing.
+func (s *server) remove(ctx context.Context, image oci.Image, parts []oci.Digest) error {
+	// Stop the image's tasks first, because they would keep its layers public and fetch it again. Do not wait for the
+	// catalog replica instead, because a pull could meanwhile copy the image to a host that has already removed it.
+	for _, d := range parts {
+		s.warmer.removed.Add(image.ByDigest().At(d))
+	}
+	if _, err := s.Sync(ctx, &rolloutpb.SyncRequest{}); err != nil {
+		return err
+	}
+	return s.cache.remove(ctx, image, parts)
+}
+
+func (s *server) markApplied(r removal) {
+	_ = s.deps.Store.PutRecord(RemovalRecord, r.key, []byte("{}"), time.Time{}) // without it, r is only applied again
+}
+
+// applyMissedRemovals applies the plan's removals that this node has missed, whenever wake signals, until ctx is done.
+func (s *server) applyMissedRemovals(ctx context.Context, wake <-chan struct{}) {
+	for {
+		select {
+		case <-ctx.Done():
+			return
+		case <-wake:
+		}
+
+		for _, r := range s.follower.latest().plan.Removals {
+			if err := s.applyIfMissed(ctx, r); err != nil && ctx.Err() == nil {
+				s.log.Warn("cannot remove an image that was removed while this node was unreachable, retrying",
+					slog.String("image", r.image.String()), slog.Any("error", err))
+			}
+		}
+	}
+}
+
+// applyIfMissed applies r unless this node has already done so. It leaves the parts that the upstream has supplied
+// again since the removal, or that a server has kept for another image.
+func (s *server) applyIfMissed(ctx context.Context, r removal) error {
+	if s.deps.Store.HasRecord(RemovalRecord, r.key) {
+		return nil
+	}
+	if err := sleep.For(ctx, min(removalCallWait, time.Until(r.at.Add(removalCallWait)))); err != nil {
+		return err
+	}
+
+	s.removing.Lock()
+	defer s.removing.Unlock()
+	if s.deps.Store.HasRecord(RemovalRecord, r.key) {
+		return nil
+	}
+
+	// This node may have manifests that no reachable host had when the command ran.
+	all := s.storedContent(ctx, r.image.Digest).sizes
+	for _, d := range r.parts {
+		all[d] = 0
+	}
+
+	parts := slices.Collect(maps.Keys(all))
+	linkedAt := func(d oci.Digest) time.Time { return s.deps.Images.LinkedAt(r.image.Repository, d) }
+	parts = slices.DeleteFunc(parts, func(d oci.Digest) bool { return linkedAt(d).After(r.at) })
+	if slices.ContainsFunc(parts, func(d oci.Digest) bool { return s.isStored(d) || !linkedAt(d).IsZero() }) {
+		if err := s.remove(ctx, r.image, parts); err != nil {
+			return err
+		}
+	}
+	s.markApplied(r)
+	return nil
+}
