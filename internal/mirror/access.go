@@ -91,10 +91,14 @@ func (a *accessControl) authorizeUnpadded(ctx context.Context, caller auth.Calle
 	mayRetry := k.kind == tracker.StatBlob && !a.limited.Has(used)
 
 	for retries := 0; ; retries++ {
+		skipsAnonymous := caller.Granted || a.hasPermission(caller, k.repo)
 		e, err := a.decide(ctx, caller, k)
 		if err == nil {
 			a.recordPull(k.repo, e)
 			return e, nil
+		}
+		if skipsAnonymous && k.kind == tracker.ResolveTag && oci.IsRejection(err) {
+			a.names.recheckOpenTag(ctx, k)
 		}
 
 		if !mayRetry {

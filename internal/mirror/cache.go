@@ -71,8 +71,11 @@ func goneEntry(why goneReason, at time.Time) entry {
 func (e entry) isAnonymousRejection() bool  { return e.Gone && !e.Private }
 func (e entry) isGoneWithCredentials() bool { return e.Gone && e.Private }
 
+// isFromPin reports whether e only records the digest that hosts pulled while a tag was pinned. See Images.NotePin.
+func (e entry) isFromPin() bool { return e.Gone && !e.Digest.IsZero() }
+
 // isFromWarm reports whether the entry e for k came from ExpireTag rather than from an upstream response. ExpireTag
-// creates such entries when a tag is warmed or pinned.
+// creates such entries when a tag is warmed.
 func isFromWarm(k cacheKey, e entry) bool {
 	return k.kind == tracker.ResolveTag && e.MediaType == "" && !e.Gone
 }
@@ -186,7 +189,13 @@ func (c *entryCache) getForOutage(k cacheKey) (entry, bool) {
 	if e.Gone { // a rejection also applies to clients that accept fewer types
 		return e, true
 	}
-	return e, e.MediaType != "" && k.accepts(e.MediaType)
+
+	mediaType := e.MediaType
+	if isFromWarm(k, e) {
+		manifest, _ := c.get(digestKey(k.repo, e.Digest))
+		mediaType = manifest.MediaType
+	}
+	return e, mediaType != "" && k.accepts(mediaType)
 }
 
 // get returns the entry for k from memory or from the store, regardless of age.
@@ -308,7 +317,7 @@ func (c *entryCache) invalidateOtherClasses(k cacheKey, gone entry) {
 // digest, so that no client is served the old digest.
 func (c *entryCache) moveOtherClasses(k cacheKey, before, now entry) {
 	for other, old := range c.classes(k.repo, k.ref.Tag) {
-		if old.Gone || old.Digest == now.Digest || !now.outdates(old) {
+		if (old.Gone && !old.isFromPin()) || old.Digest == now.Digest || !now.outdates(old) {
 			continue
 		}
 
@@ -374,6 +383,13 @@ func (c *entryCache) persistBlobLink(k cacheKey) {
 		c.write(privateBlobKey(k.ref.Digest), e, time.Now())
 	}
 	c.write(k, e, time.Now())
+}
+
+// replace stores e for k with its own stamp, regardless of the current entry.
+func (c *entryCache) replace(k cacheKey, e entry) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.put(k, e)
 }
 
 // put writes the entry for k and adds it to the journal, from which other servers copy it. The caller holds mu.

@@ -105,8 +105,8 @@ func (c Images) NeedsCredentials(ctx context.Context, image oci.Image) bool {
 	return m.backendFor(ctx, k).repository() == repo
 }
 
-// Current queries the upstream or the catalog for the current digest of a tag. It ignores pins, and updates the
-// tag cache only to replace an outdated denial. It returns oci.ErrDenied when the farm's own credential cannot read
+// Current queries the upstream or the catalog for the current digest of a tag. It ignores pins, and records the
+// result for outages without changing LastKnown. It returns oci.ErrDenied when the farm's own credential cannot read
 // the tag.
 func (c Images) Current(ctx context.Context, repo oci.Repository, tag string) (oci.Digest, error) {
 	return c.m.backendFor(ctx, manifestKey(repo, oci.Reference{Tag: tag}, nil)).currentDigest(ctx)
@@ -132,7 +132,7 @@ func (c Images) newest(repo oci.Repository, classes map[cacheKey]entry, forAll b
 	for k, e := range classes {
 		suitsAll := k.acceptsAll(indexes) || oci.IsIndexType(e.MediaType)
 		usable := suitsAll || !forAll
-		if usable && !e.Gone && e.compare(last) > 0 {
+		if usable && !e.Digest.IsZero() && e.compare(last) > 0 {
 			last = e
 		}
 	}
@@ -144,7 +144,7 @@ func (c Images) newest(repo oci.Repository, classes map[cacheKey]entry, forAll b
 		// Treat the tag as deleted only if the rejected request had access and accepted the media type. Otherwise, an
 		// upstream may return "not found" for a tag that exists.
 		hadAccess := e.isGoneWithCredentials() || c.m.upstreams.isOpen(repo, last)
-		if e.Gone && !e.Removed && hadAccess && k.accepts(last.MediaType) && e.compare(last) >= 0 {
+		if e.Gone && !e.Removed && !e.isFromPin() && hadAccess && k.accepts(last.MediaType) && e.compare(last) >= 0 {
 			return entry{}, false
 		}
 	}
@@ -461,7 +461,7 @@ func (c Images) forgetTag(repo oci.Repository, tag string) {
 
 // ExpireTag makes the next request resolve image.Tag again. It caches image.Digest, with the given timestamp, as a
 // fallback in case the upstream is unavailable. It keeps newer entries and ignores hosted tags. The timestamp must come
-// from a server's clock, or be zero for the current time.
+// from a server's clock.
 func (c Images) ExpireTag(image oci.Image, at time.Time) {
 	if c.m.cfg.IsHosted(image.Repository) {
 		return
@@ -469,16 +469,13 @@ func (c Images) ExpireTag(image oci.Image, at time.Time) {
 
 	// Mark the entry as private, because its visibility is unknown. resolver.latest takes the actual visibility from
 	// the manifest's repository link.
-	warmed := entry{Digest: image.Digest, Private: true, At: cmp.Or(at, time.Now()), Expired: true}
-	if c.m.cfg.Server || !at.IsZero() {
-		warmed.Stamp = warmed.At.UnixNano()
-	}
+	warmed := entry{Digest: image.Digest, Private: true, At: at, Stamp: at.UnixNano(), Expired: true}
 
 	all := manifestKey(image.Repository, oci.Reference{Tag: image.Tag}, nil)
 	for k, e := range c.m.cache.classes(image.Repository, image.Tag) {
 		switch {
 		case e.At.After(warmed.At):
-		case e.Digest == image.Digest, e.stampTime().After(warmed.At): // keep as a fallback for outages
+		case e.Digest == image.Digest && !e.Gone, e.stampTime().After(warmed.At): // keep as a fallback for outages
 			e.Expired = true
 			c.m.cache.set(k, e)
 		case k != all:

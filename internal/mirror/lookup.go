@@ -315,12 +315,9 @@ func (n *resolver) cacheEntry(ctx context.Context, k cacheKey, e entry) entry {
 // lastKnown returns the newest entry for k from this node or any server. It returns false if there is no entry that may
 // be served during an outage (P15).
 func (n *resolver) lastKnown(ctx context.Context, k cacheKey, r requestAuth) (entry, bool) {
-	e, ok := n.latest(ctx, k, r)
-	// Anonymous rejections never replace a private entry, so they may be more recent than a keep rule's update.
-	isPrivate := !ok && e.Private && !e.Gone && !isFromWarm(k, e)
-	if kept, isNewer := n.keptAfter(ctx, k, r, e.stampTime()); isNewer && !isPrivate {
-		e = kept
-		ok = true
+	e, ok, poll := n.latestAndPoll(ctx, k, r)
+	if k.kind == tracker.ResolveTag {
+		e, ok = n.afterPoll(ctx, k, r, e, ok, poll)
 	}
 
 	if ok && k.kind == tracker.GetManifest {
@@ -330,27 +327,6 @@ func (n *resolver) lastKnown(ctx context.Context, k cacheKey, r requestAuth) (en
 		ok = !n.wasForbidden(ctx, digestKey(k.repo, e.Digest))
 	}
 	return e, ok
-}
-
-// keptAfter returns an entry for the tag k if a keep rule updated the tag's digest after t. It returns false if the
-// client may not read the manifest or does not accept its type.
-//
-// A keep rule follows its tag even if no client requests it, so the rule may have a newer digest while the cache still
-// points to an evicted image.
-func (n *resolver) keptAfter(ctx context.Context, k cacheKey, r requestAuth, t time.Time) (entry, bool) {
-	if k.kind != tracker.ResolveTag {
-		return entry{}, false
-	}
-
-	d, since := n.policy.KeptDigest(k.repo, k.ref.Tag)
-	if !since.After(t) {
-		return entry{}, false
-	}
-
-	e, mayRead := n.latest(ctx, digestKey(k.repo, d), r)
-	e.At = since
-	e.Stamp = since.UnixNano()
-	return e, mayRead && k.accepts(e.MediaType)
 }
 
 // markStale marks e as stale after a refresh has failed with cause. It caches and returns the updated entry.

@@ -24,7 +24,7 @@ type Pins interface {
 	// Keeps reports whether d is part of an image in repo that this node protects from eviction.
 	Keeps(repo oci.Repository, d oci.Digest) bool
 	// KeptDigest returns the digest that is kept warm for tag, and when it was set. Both are zero if no keep rule
-	// applies.
+	// applies, or if the rule took its digest from a pin.
 	KeptDigest(repo oci.Repository, tag string) (d oci.Digest, since time.Time)
 	// IsPinned reports whether d belongs to a pinned image in repo.
 	IsPinned(repo oci.Repository, d oci.Digest) bool

@@ -3,6 +3,7 @@ package mirror
 import (
 	"context"
 	"errors"
+	"slices"
 	"time"
 
 	"github.com/pullonce/pullonce/internal/oci"
@@ -125,6 +126,9 @@ func (n *resolver) isWithdrawn(ctx context.Context, manifest cacheKey) bool {
 // lastOpen returns the newest entry for k on this node or any server, if it is public or shared.
 func (n *resolver) lastOpen(ctx context.Context, k cacheKey) (entry, bool) {
 	own, known := n.cache.get(k)
+	if own.isFromPin() {
+		return n.lastOpen(ctx, digestKey(k.repo, own.Digest))
+	}
 	if known && !own.Removed && !isFromWarm(k, own) && !n.permits(withoutCredentials, k.repo, own) {
 		return entry{}, false
 	}
@@ -179,6 +183,9 @@ func (n *resolver) recordRejection(k cacheKey, r requestAuth, err error) {
 			n.cache.set(k, goneEntry(missingWithCredentials, now))
 		}
 	case known && k.isRepoLink() && !before.Private: // keep the link, as a holder may be rebooting; see stillReadable
+	case known && before.isFromPin(): // keep the digest, but outrank earlier polls
+		before.Stamp = max(before.Stamp, now.UnixNano())
+		n.cache.replace(k, before)
 	case known && isFromWarm(k, before):
 		n.cache.set(k, n.afterWarmedRejection(k, before, rejected))
 	case known:
@@ -224,4 +231,25 @@ func (n *resolver) recheckDenials(ctx context.Context, k cacheKey, current oci.D
 			_, _ = n.lookUp(ctx, class, withoutCredentials) // a failure leaves the entry in place
 		}
 	}
+}
+
+// recheckOpenTag is called after the upstream has rejected a client's credentials for the tag k. That rejection does
+// not count for the farm, because it may concern only those credentials. If an outage would serve the tag to all
+// clients, recheckOpenTag therefore looks it up without credentials, in the background.
+func (n *resolver) recheckOpenTag(ctx context.Context, k cacheKey) {
+	n.requests.start(ctx, "recheck "+k.String(), func(ctx context.Context) {
+		// Consider every entry, because the newest may be this node's own record of the rejection.
+		var known []entry
+		for _, key := range []cacheKey{k, pollKey(k)} {
+			known = append(known, cachedOnServers(ctx, n.owners, key)...)
+			if own, ok := n.cache.getForOutage(key); ok {
+				known = append(known, own)
+			}
+		}
+
+		mayBeOpen := func(e entry) bool { return n.permits(withoutCredentials, k.repo, e) || isFromWarm(k, e) }
+		if slices.ContainsFunc(known, mayBeOpen) {
+			_, _ = n.lookUp(ctx, k, withoutCredentials) // records a rejection
+		}
+	})
 }

@@ -251,13 +251,15 @@ func (s upstreamBackend) currentDigest(ctx context.Context) (oci.Digest, error) 
 		return oci.Digest{}, err
 	}
 
-	d, _, err := client.As(upstream.Anonymous()).Resolve(ctx, s.repo.Path, s.ref.Tag, oci.ManifestTypes())
+	d, _, anonymousErr := client.As(upstream.Anonymous()).Resolve(ctx, s.repo.Path, s.ref.Tag, oci.ManifestTypes())
+	err = anonymousErr
 	isOpen := err == nil
 	if err != nil && client.HasCredentials(s.repo.Path) {
 		d, _, err = client.As(upstream.Farm()).Resolve(ctx, s.repo.Path, s.ref.Tag, oci.ManifestTypes())
 		isOpen = err == nil && s.m.upstreams.isShared(s.repo)
 	}
 
+	s.m.names.recordPoll(ctx, s.cacheKey, d, anonymousErr, err)
 	if isOpen {
 		s.m.names.recheckDenials(ctx, s.cacheKey, d)
 	}

@@ -121,6 +121,14 @@ func (l *keepRuleSet) sync(v catalog.View, rules map[string]keepRule, digests ma
 		w.Since = old.Since
 		w.Automatic = l.deps.Hosted.Hosts(w.Image.Repository) // limit the job, since any pusher can move the tag
 
+		pin, isPinned := v.Pin(name)
+		isConfirmed := d == digests[name] && !isPinned
+		w.FromPin = old.FromPin
+		if d != old.Image.Digest || isConfirmed {
+			_, isHeld := heldPin(v, w.Image)
+			w.FromPin = isPinned && !isHeld && pin.Digest == d
+		}
+
 		wanted[w.key()] = true
 		if !reflect.DeepEqual(w, old) {
 			w.Since = time.Now().UTC()

@@ -290,8 +290,8 @@ func (l *leader) forget(ctx context.Context, images []oci.Image) error {
 	})
 }
 
-// deleteExpired deletes expired warm-up jobs, running-image records, and pin histories and records if this node is the
-// leader. It ignores errors, because the next call retries.
+// deleteExpired deletes expired warm-up jobs, running-image records and pin histories if this node is the leader. It
+// ignores errors, because the next call retries.
 func (l *leader) deleteExpired(ctx context.Context) {
 	if !l.deps.Members.Self().Server {
 		return
@@ -305,7 +305,7 @@ func (l *leader) deleteExpired(ctx context.Context) {
 }
 
 func expiredSettings(v catalog.View) []string {
-	keys := slices.Concat(oldPinHistories(v), unusedPinRecords(v))
+	keys := oldPinHistories(v)
 	for _, w := range warmupJobsIn(v, state.WarmKeys) {
 		if expired(w.Until) {
 			keys = append(keys, w.key())

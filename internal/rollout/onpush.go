@@ -75,13 +75,15 @@ func (o *Operator) Pushed(repo oci.Repository, d oci.Digest, tags []string, user
 	}
 }
 
-// Run applies push rules and refreshes keep rules until ctx is done. It logs errors and always returns nil.
+// Run applies push rules, refreshes keep rules and looks up unpinned tags until ctx is done. It logs errors and always
+// returns nil.
 func (o *Operator) Run(ctx context.Context) error {
 	var limiter pushLimiter
 	var handling sync.WaitGroup
 	defer handling.Wait()
 
 	handling.Go(func() { o.followKeepRules(ctx) })
+	handling.Go(func() { o.followEndedPins(ctx) })
 
 	for {
 		select {

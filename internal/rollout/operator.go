@@ -329,7 +329,8 @@ func (o *Operator) publicImages(ctx context.Context, images []oci.Image) []oci.I
 	return slices.DeleteFunc(public, func(image oci.Image) bool { return image.Digest.IsZero() })
 }
 
-// Unpin removes the pins on the tags in q.Images. It returns oci.ErrNotFound if a tag is not pinned.
+// Unpin removes the pins on the tags in q.Images, and looks up the tags for use during an outage. It returns
+// oci.ErrNotFound if a tag is not pinned.
 func (o *Operator) Unpin(ctx context.Context, q imageapi.Request) (imageapi.Result, error) {
 	images, p, err := o.begin(ctx, q, true)
 	if err != nil {
@@ -338,7 +339,12 @@ func (o *Operator) Unpin(ctx context.Context, q imageapi.Request) (imageapi.Resu
 	for i, image := range images {
 		images[i].Digest = p.Pins[image.ByTag()].Name.Digest
 	}
-	return o.publish(ctx, change{Kind: changeUnpin, Images: images})
+
+	out, err := o.publish(ctx, change{Kind: changeUnpin, Images: images})
+	if err == nil {
+		o.lookUpUnpinned(ctx, images)
+	}
+	return out, err
 }
 
 func seconds(s float64) time.Duration { return time.Duration(s * float64(time.Second)) }

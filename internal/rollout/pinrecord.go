@@ -5,7 +5,6 @@ import (
 	"encoding/json"
 	"fmt"
 	"slices"
-	"strings"
 
 	"github.com/pullonce/pullonce/internal/catalog"
 	"github.com/pullonce/pullonce/internal/catalog/state"
@@ -14,7 +13,8 @@ import (
 )
 
 // A pinRecord holds what was known when a tag was pinned and cannot be derived later. The catalog stores it as a
-// setting, in JSON, for as long as the tag is pinned. A pin may have no record, which is the same as an empty one.
+// setting, in JSON, until the pin has ended and the tag has been looked up (see endedpins.go). A pin may have no
+// record, which is the same as an empty one.
 type pinRecord struct {
 	// Public lists the digests that the upstream supplied without credentials when the tag was pinned to them, newest
 	// first. Earlier digests remain listed, because a rollback may return to one that the upstream has deleted.
@@ -43,12 +43,12 @@ func readPinRecord(ctx context.Context, c *catalog.Catalog, tag oci.Image) (pinR
 // updatePinRecord returns the action that updates the record of a tag that q pins to image.Digest.
 func updatePinRecord(v catalog.View, image oci.Image, q change) catalog.Action {
 	record := parsePinRecord(v.Setting(pinRecordKey(image)))
-	if slices.Contains(q.Public, image) {
-		record.Public = withNewest(record.Public, image.Digest)
+	if old, isHeld := heldPin(v, image); old.Digest.IsZero() || isHeld { // the record belongs to a pin that has ended
+		record = pinRecord{}
 	}
 
-	if old, isHeld := heldPin(v, image); old.Digest.IsZero() || isHeld { // the record belongs to a pin that has ended
-		record.RolledBack = nil
+	if slices.Contains(q.Public, image) {
+		record.Public = withNewest(record.Public, image.Digest)
 	}
 	for _, left := range q.RolledBack {
 		if left.ByTag() == image.ByTag() && !left.Digest.IsZero() {
@@ -84,16 +84,6 @@ func withNewest(digests []oci.Digest, d oci.Digest) []oci.Digest {
 
 func without(digests []oci.Digest, d oci.Digest) []oci.Digest {
 	return slices.DeleteFunc(digests, func(other oci.Digest) bool { return other == d })
-}
-
-// unusedPinRecords returns the keys of the records whose tags are no longer pinned.
-func unusedPinRecords(v catalog.View) (keys []string) {
-	for s := range v.Settings(state.PinRecordKeys, "") {
-		if _, isPinned := v.Pin(strings.TrimPrefix(s.Key, state.PinRecordKeys)); !isPinned {
-			keys = append(keys, s.Key)
-		}
-	}
-	return keys
 }
 
 // WasPinnedAsPublic reports whether pin's image was public when the pin was set.

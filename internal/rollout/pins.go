@@ -153,7 +153,7 @@ func (p *Pins) Keeps(repo oci.Repository, d oci.Digest) bool {
 // It implements mirror.Pins.
 func (p *Pins) KeptDigest(repo oci.Repository, tag string) (d oci.Digest, since time.Time) {
 	for _, w := range p.follower.latest().plan.WarmupJobs {
-		if w.Kept && w.Image.Repository == repo && w.Image.Tag == tag {
+		if w.Kept && !w.FromPin && w.Image.Repository == repo && w.Image.Tag == tag {
 			return w.Image.Digest, w.Since
 		}
 	}

@@ -50,6 +50,8 @@ type warmupJob struct {
 	EngineSince time.Time `json:"engine_since,omitzero"`
 	// Kept indicates that the job belongs to a keep rule; see keepwarm.go.
 	Kept bool `json:"kept,omitempty"`
+	// FromPin indicates that the keep rule took the digest from the tag's pin, rather than from the upstream.
+	FromPin bool `json:"from_pin,omitempty"`
 	// Hold indicates that this entry is not a job, but the hold marker for Image's pin; see hold.go.
 	Hold bool `json:"hold,omitempty"`
 	// Shared indicates that more than one deployment has requested the hold.

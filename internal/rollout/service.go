@@ -115,8 +115,8 @@ func (s *Service) Run(ctx context.Context) error {
 	}
 }
 
-// planChanged expires the cached digests of newly pinned or warmed tags. Otherwise, a tag could revert to an older
-// cached digest once it is unpinned. It also logs pins that have expired or been removed.
+// planChanged updates the cached digests of newly pinned or warmed tags, which could otherwise revert to an older
+// digest. It also logs pins that have expired or been removed.
 func (s *Service) planChanged(old, now *imagePlan) {
 	for _, w := range now.WarmupJobs {
 		known := slices.ContainsFunc(old.WarmupJobs, func(o warmupJob) bool {
@@ -127,7 +127,8 @@ func (s *Service) planChanged(old, now *imagePlan) {
 		followed := w.Kept && slices.ContainsFunc(old.WarmupJobs, func(o warmupJob) bool {
 			return o.Image.ByTag() == w.Image.ByTag()
 		})
-		if _, pinned := now.Pins[w.Image.ByTag()]; w.Image.Tag != "" && !known && !followed && !pinned {
+		_, pinned := now.Pins[w.Image.ByTag()]
+		if w.Image.Tag != "" && !known && !followed && !pinned && !w.FromPin {
 			s.deps.Images.ExpireTag(w.Image, w.Since)
 		}
 	}
@@ -142,7 +143,7 @@ func (s *Service) planChanged(old, now *imagePlan) {
 	for name, pin := range now.Pins {
 		isNew := old.Pins[name].Name != pin.Name || old.Pins[name].Held
 		if isNew && !pin.Held { // skip holds, because the deployment may still fail
-			s.deps.Images.ExpireTag(pin.Name, time.Time{})
+			s.deps.Images.NotePin(pin.Name)
 		}
 	}
 }

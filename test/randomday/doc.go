@@ -29,6 +29,6 @@
 //	Commands  warm [v1], keep, unkeep, pin [v1], unpin, rollback, block v1, unblock v1, rm v1; each may end in "fails"
 //	Pulls     pull [v1] [alice|bob] [host4] [index|manifest|config|base|layer] [served|refused]
 //	Engines   run v1 [host4] [manifest] (an agent reports a container, under the index's or the platform's digest)
-//	Farm      outage or hang (of the registry), uplink, wait (for a keep rule's poll), power (fails and returns)
+//	Farm      outage or hang (of the registry), uplink, wait (for the leader's polls), power (fails and returns)
 //	Hosts     restart, drain, off, on or replace, followed by a host; the last three apply only to servers
 package randomday

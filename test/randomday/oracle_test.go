@@ -89,14 +89,13 @@ type model struct {
 
 	pinned     *version
 	isKept     bool // the tag has a keep rule
+	owesLookup bool // a pin has ended, and the leader may still have to look up the tag
 	mayLackJob bool // a block may have deleted the keep rule's job, which a later poll creates again
 
 	// lastSeen holds the candidates for the last answer that the farm received for the tag. It has several elements if
 	// the model cannot know whether the farm saw a change.
 	lastSeen            versionSet
 	seenWithCredentials versionSet // answers that apply only to clients with credentials
-	seenBeforePolls     versionSet // answers that only the keep rule's polls have replaced
-	pinnedWhilePrivate  versionSet // answers that an anonymous denial may not replace
 
 	baseStaysShared bool // see removed
 	hasMixedLinks   bool // some hosts may remember a part as public while others have marked it as private
@@ -132,7 +131,6 @@ type version struct {
 
 	hasManifest      bool // the farm has cached the manifest that lists its blobs
 	hasUnlistedBlobs bool // the farm has cached its blobs as public, possibly without that manifest
-	wasDisplaced     bool // the tag or a pin has moved away while the keep rule may have stayed at this version
 	predatesServer   bool // it was pushed before a server was replaced, which may therefore lack its manifests
 }
 
@@ -160,9 +158,6 @@ func (m *model) visibilityChanged(v visibility) {
 
 // timePassed accounts for what the farm may have done in the background.
 func (m *model) timePassed() {
-	for _, v := range m.versions {
-		v.wasDisplaced = v.mayBeKept && (v.wasDisplaced || v != m.keepTarget())
-	}
 	if !m.farm.hasUplink {
 		return
 	}
@@ -175,6 +170,9 @@ func (m *model) timePassed() {
 
 	if m.isKept {
 		m.mayHavePolled()
+	}
+	if m.owesLookup && m.pinned == nil {
+		m.mayHaveSeenTag()
 	}
 
 	isWanted := func(v *version) bool { return v.warm || v.isRunning }
@@ -193,27 +191,27 @@ func (m *model) keepTarget() *version {
 // mayHavePolled records that the keep rule may have polled the tag.
 func (m *model) mayHavePolled() {
 	target := m.keepTarget()
-	if target == nil {
+	if m.pinned == nil {
+		m.mayHaveSeenTag()
+	}
+	if target != nil {
+		target.mayBeKept = true
+	}
+}
+
+// polled records that the leader has had time to poll the tag, and that a keep rule has preloaded the result.
+func (m *model) polled() {
+	if m.pinned != nil || !m.farm.hasUplink || !m.farm.hasQuorum() {
 		return
 	}
 
-	// Exception: a tag was deleted or made private.
-	// A rule that moves to a formerly public version overrides an earlier denial.
-	hasJob := m.isOnlyKept(target) && !m.mayLackJob
-	mayMove := !hasJob && target.exposed
-	if m.isOpen() || mayMove {
-		m.lastSeen = m.lastSeen.with(only(m.tagged))
+	m.owesLookup = false
+	if !m.isKept {
+		return
 	}
-	if !m.isOpen() {
-		m.lastSeen[nil] = true
-	}
-	target.mayBeKept = true
-}
 
-// polled records that the keep rule, if any, has had time to poll the tag and to preload the result.
-func (m *model) polled() {
-	mayPoll := m.isKept && m.pinned == nil && m.farm.hasUplink && m.farm.hasQuorum()
-	if !mayPoll || !m.isOpen() || m.tagged == nil || m.tagged.blocked != nil {
+	m.sawPoll()
+	if !m.isOpen() || m.tagged == nil || m.tagged.blocked != nil {
 		return
 	}
 
@@ -221,46 +219,39 @@ func (m *model) polled() {
 		v.mayBeKept = v == m.tagged
 	}
 	m.mayLackJob = false
+	m.tagged.available = m.tagged.available || m.seenWithCredentials == nil
+}
 
-	m.seenBeforePolls = m.seenBeforePolls.with(m.lastSeen)
-	if !m.tagged.wasDisplaced { // exception: a tag changed and changed back
-		m.lastSeen = nil
-	}
-	m.lastSeen = m.lastSeen.with(only(m.tagged))
-
+// sawPoll records that a keep rule or a command has looked up the tag.
+func (m *model) sawPoll() {
+	m.sawTag()
 	if m.seenWithCredentials != nil { // exception: a repository was private at some point
 		m.lastSeen[nil] = true
-		return
 	}
-	delete(m.lastSeen, nil)
-	m.tagged.available = true
 }
 
 // sawTag records that the farm asked the registry for the tag on behalf of all clients.
 func (m *model) sawTag() {
-	m.seenBeforePolls = nil
-	if !m.isOpen() || m.tagged == nil {
-		m.lastSeen = only(nil).with(m.pinnedWhilePrivate) // exception: a pin or keep rule has ended
-		return
-	}
-
 	m.lastSeen = only(m.tagged)
-	m.pinnedWhilePrivate = nil
+	if !m.isOpen() {
+		m.lastSeen = only(nil)
+	}
 }
 
 // sawTagWithCredentials records that the farm asked the registry for a private or deleted tag on behalf of the reader.
 func (m *model) sawTagWithCredentials() {
-	m.lastSeen[nil] = true // exception: a tag was deleted or made private
-	if m.tagged != nil {
+	m.lastSeen = only(nil)
+	if m.tagged != nil { // exception: a private tag was deleted
 		m.seenWithCredentials = only(m.tagged)
 	}
 }
 
 // mayHaveSeenTag records that a command may have asked for the tag.
 func (m *model) mayHaveSeenTag() {
-	m.lastSeen = m.lastSeen.with(only(m.tagged))
-	if !m.isOpen() { // exception: a tag was deleted or made private
-		m.lastSeen[nil] = true
+	if m.isOpen() {
+		m.lastSeen = m.lastSeen.with(only(m.tagged))
+	} else {
+		m.lastSeen = m.lastSeen.with(only(nil))
 	}
 }
 
@@ -338,23 +329,27 @@ func (m *model) pinnedTo(v *version) {
 		m.pinned.warm = false
 	}
 	m.pinned = v
-	m.lastSeen = m.lastSeen.with(only(v)) // exception: a pin or keep rule has ended
-	if !m.isOpen() {
-		m.pinnedWhilePrivate = m.pinnedWhilePrivate.with(only(v))
+	m.lastSeen = m.lastSeen.with(only(nil)) // exception: a pin has ended
+	if m.farm.hasUplink && v == m.tagged {
+		m.mayHaveSeenTag()
 	}
 
 	v.available = v.available || (m.farm.hasUplink && m.isOpen())
 	v.mayBeKept = v.mayBeKept || m.isKept
 }
 
-// keptVersionReleased records that the keep rule no longer supplies its digest
-// (exception: a pin or keep rule has ended).
-func (m *model) keptVersionReleased() { m.lastSeen = m.lastSeen.with(m.seenBeforePolls) }
+// unpinned records that the pin was removed. The command then looks up the tag.
+func (m *model) unpinned() {
+	m.pinned = nil
+	m.owesLookup = true
+	if m.farm.hasUplink {
+		m.sawPoll()
+	}
+}
 
 // unkept records that the keep rule was removed.
 func (m *model) unkept() {
 	m.isKept = false
-	m.keptVersionReleased()
 	for _, v := range m.versions {
 		v.mayBeKept = false
 	}
@@ -370,10 +365,10 @@ func (m *model) blocked(v *version, incomplete bool) {
 	v.warm = false
 	if m.pinned == v {
 		m.pinned = nil
+		m.owesLookup = true
 	}
 	if v.mayBeKept {
 		m.mayLackJob = true
-		m.keptVersionReleased()
 	}
 }
 

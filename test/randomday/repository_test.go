@@ -188,7 +188,7 @@ func (r *repository) runCommand(s step) error {
 	case "pin":
 		return r.pin(name)
 	case "unpin":
-		return r.send(imageapi.Unpin, tag, imageapi.Request{}, func(imageapi.Result, *version) { r.pinned = nil })
+		return r.send(imageapi.Unpin, tag, imageapi.Request{}, func(imageapi.Result, *version) { r.unpinned() })
 	case "rollback":
 		return r.rollBack(tag)
 	case "block":

@@ -42,10 +42,31 @@ func TestModelStories(t *testing.T) {
 		"removal spares other containers": {
 			"team/app: push; pull; push; pull; run v2; wait; outage; rm v1; pull v2 served host4; uplink",
 		},
+		"ended pin": {
+			"team/rolled: push; pull; push; pull; pin v1; outage; unpin; pull refused; pull refused host4; uplink",
+			"team/corrected: push; pull; push; pull; pin v1; revert v1; unpin; outage; pull served host4; uplink",
+			"team/digest: push; pull; pin; push; warm v2; pin v2; unpin; outage; pull served host4; uplink",
+			"team/kept: push; keep; push; wait; pin v1; wait; outage; unpin; pull refused host4; uplink",
+			"team/private: private; push; pin; delete; unpin; public; pull; pull v1; outage; pull refused; uplink",
+			"team/current: push; pin; unpin; outage; pull served host4; uplink",
+			"team/warmed: push; pull; pin; push; warm; unpin; outage; pull served host4; uplink",
+		},
+		"deferred lookup": {
+			"team/outage: push; pull; push; pin v1; revert v1; outage; unpin; uplink; wait; outage; pull served; uplink",
+			"team/blocked: push; pull; push; pin v2; revert v1; block v2; wait; outage; pull served; uplink",
+		},
+		"polled tag": {
+			"team/unkept: push; keep; push; wait; unkeep; outage; pull served host4; uplink",
+			"team/blocked: push; keep; push; wait; block v2; outage; pull refused host4; uplink",
+			"team/returned: push; keep; push; pull; revert v1; block v2; wait; outage; pull served; uplink",
+			"team/deleted: push; keep; delete; wait; outage; pull refused; pin; pull served; uplink",
+			"team/followed: push; pull; push; keep; private; pull; revert v1; wait; outage; pull refused; uplink",
+		},
+		"missed removal": {
+			"team/app: push; warm; private; off host2; rm v1; on host2; pull v1 refused host2; pull v1 refused",
+			"team/again: push; pull; rm v1; warm; replace host2; outage; pull served host2; uplink",
+		},
 		"exceptions": {
-			"team/pinned: private; push; pin; delete; unpin; public; pull; pull v1; outage; pull host4; uplink",
-			"team/blocked: push; keep; push; pull; revert v1; block v2; wait; outage; pull; uplink",
-			"team/followed: push; pull; push; keep; private; pull; revert v1; wait; outage; pull; uplink",
 			"team/released: push; pull; push; keep; block v2; outage; rm v1; pull v2 host4; uplink",
 		},
 		"layers become public again": {

@@ -84,11 +84,11 @@ func TestKeepWarmTagStaysDeniedDuringOutage(t *testing.T) {
 	})
 }
 
-// If a tag that the farm keeps warm has moved to a private manifest, anonymous clients get the last public manifest
-// during an outage (P6).
+// If a tag that the farm keeps warm has moved to a private manifest, anonymous clients get neither that manifest nor
+// the outdated public one during an outage (P6, P16).
 func TestKeepWarmTagHidesPrivateDigestDuringOutage(t *testing.T) {
 	inMirrorFarm(t, func(m mirrorFarm) {
-		public := m.keepLatest()
+		m.keepLatest()
 		m.restrict(testfarm.FarmUser)
 		private := m.moveKeptTag()
 
@@ -98,7 +98,7 @@ func TestKeepWarmTagHidesPrivateDigestDuringOutage(t *testing.T) {
 		}
 
 		m.failUpstream(http.StatusServiceUnavailable)
-		m.wantLatest(public, "", m.Nodes...)
+		m.wantAnonymousError(testfarm.MirrorTag, m.Nodes...)
 	}, testfarm.MirrorCredentials)
 }
 
@@ -216,5 +216,17 @@ func TestKeepWarmPollKeepsPulledDigest(t *testing.T) {
 		if got := "manifests/" + pinned.Images[0].Name.Digest.String(); got != pulled {
 			m.T.Errorf("pin chose %s; want the pulled version, %s", got, pulled)
 		}
+	})
+}
+
+// After a keep rule is removed, an outage still resolves the tag to the last digest that the rule found (P16).
+func TestKeepWarmPollOutlastsRule(t *testing.T) {
+	inMirrorFarm(t, func(m mirrorFarm) {
+		m.keepLatest()
+		kept := m.moveKeptTag()
+		testfarm.RunImageCommand(m.T, m.Farm, imageapi.Unkeep, latestImage, imageapi.Request{})
+
+		m.failUpstream(http.StatusServiceUnavailable)
+		m.wantLatest(kept, "", m.Nodes...)
 	})
 }
