@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/pullonce/pullonce/internal/auth"
+	"github.com/pullonce/pullonce/internal/mirror/record"
 	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/internal/support/lru"
 	"github.com/pullonce/pullonce/internal/support/recent"
@@ -74,7 +75,7 @@ func (a *accessControl) authorized(ctx context.Context, k cacheKey) (entry, erro
 func (a *accessControl) authorize(ctx context.Context, caller auth.Caller, k cacheKey) (entry, error) {
 	start := time.Now()
 	e, err := a.authorizeUnpadded(ctx, caller, k)
-	if k.isRepoLink() {
+	if k.IsRepoLink() {
 		padRejection(ctx, start, err)
 	}
 	return e, err
@@ -87,17 +88,17 @@ func (a *accessControl) authorize(ctx context.Context, caller auth.Caller, k cac
 // the repository, because waiting again for every layer would delay the engine's fallback to the upstream (P16).
 func (a *accessControl) authorizeUnpadded(ctx context.Context, caller auth.Caller, k cacheKey) (entry, error) {
 	deadline := time.Now().Add(checkRetryWindow)
-	used := quota{k.repo, hasUpstreamCredentials(caller)}
-	mayRetry := k.kind == tracker.StatBlob && !a.limited.Has(used)
+	used := quota{k.Repo, hasUpstreamCredentials(caller)}
+	mayRetry := k.Kind == tracker.StatBlob && !a.limited.Has(used)
 
 	for retries := 0; ; retries++ {
-		skipsAnonymous := caller.Granted || a.hasPermission(caller, k.repo)
+		skipsAnonymous := caller.Granted || a.hasPermission(caller, k.Repo)
 		e, err := a.decide(ctx, caller, k)
 		if err == nil {
-			a.recordPull(k.repo, e)
+			a.recordPull(k.Repo, e)
 			return e, nil
 		}
-		if skipsAnonymous && k.kind == tracker.ResolveTag && oci.IsRejection(err) {
+		if skipsAnonymous && k.Kind == tracker.ResolveTag && oci.IsRejection(err) {
 			a.names.recheckOpenTag(ctx, k)
 		}
 
@@ -150,16 +151,16 @@ func (a *accessControl) decide(ctx context.Context, caller auth.Caller, k cacheK
 		return a.names.lookUp(ctx, k, withCredentials)
 	}
 
-	if !a.hasPermission(caller, k.repo) { // a cached permission implies a private repository
+	if !a.hasPermission(caller, k.Repo) { // a cached permission implies a private repository
 		e, err = a.lookUpOpen(ctx, caller, k)
-		if k.kind == tracker.ResolveTag && credentialMayHelp(e.staleCause) && hasUpstreamCredentials(caller) {
+		if k.Kind == tracker.ResolveTag && credentialMayHelp(e.StaleCause) && hasUpstreamCredentials(caller) {
 			return a.refreshWithCredentials(ctx, caller, k, e)
 		}
 
-		if isOutage(err) && a.hasPulledPrivate(k.repo) { // send a 401 to make the client retry with credentials
+		if isOutage(err) && a.hasPulledPrivate(k.Repo) { // send a 401 to make the client retry with credentials
 			err = oci.ErrUnauthorized
 		}
-		isWithdrawn := k.kind == tracker.ListReferrers && errors.Is(err, oci.ErrInconclusive)
+		isWithdrawn := k.Kind == tracker.ListReferrers && errors.Is(err, oci.ErrInconclusive)
 		if !credentialMayHelp(err) || isWithdrawn {
 			return e, err
 		}
@@ -172,7 +173,7 @@ func (a *accessControl) decide(ctx context.Context, caller auth.Caller, k cacheK
 
 	e, err = a.lookUpPrivate(ctx, k, resolved)
 	if errors.Is(err, oci.ErrUnauthorized) { // the client's token has expired since the check
-		return entry{}, a.unauthorized(ctx, caller, k.repo)
+		return entry{}, a.unauthorized(ctx, caller, k.Repo)
 	}
 	return e, err
 }
@@ -188,10 +189,10 @@ func (a *accessControl) decide(ctx context.Context, caller auth.Caller, k cacheK
 // received its manifest from this node might not fall back to the upstream, so rejecting a layer could fail the pull.
 // This logic cannot move to the servers, because they do not know what this node has served.
 func (a *accessControl) lookUpOpen(ctx context.Context, caller auth.Caller, k cacheKey) (entry, error) {
-	rejectErr, wasDenied := a.denied.Get(k.repo)
-	_, servedOpen := a.servedOpen.Get(k.repo)
-	coversManifests := !hasUpstreamCredentials(caller) && a.hasPulledPrivate(k.repo)
-	isCovered := k.kind == tracker.StatBlob || (k.kind == tracker.GetManifest && coversManifests)
+	rejectErr, wasDenied := a.denied.Get(k.Repo)
+	_, servedOpen := a.servedOpen.Get(k.Repo)
+	coversManifests := !hasUpstreamCredentials(caller) && a.hasPulledPrivate(k.Repo)
+	isCovered := k.Kind == tracker.StatBlob || (k.Kind == tracker.GetManifest && coversManifests)
 	if isCovered && wasDenied && !servedOpen {
 		if _, isKnown := a.names.latest(ctx, k, withoutCredentials); !isKnown {
 			return entry{}, rejectErr
@@ -200,10 +201,10 @@ func (a *accessControl) lookUpOpen(ctx context.Context, caller auth.Caller, k ca
 
 	e, err := a.names.lookUp(ctx, k, withoutCredentials)
 	if isRepositoryDenial(k, err) && !errors.Is(err, oci.ErrInconclusive) {
-		a.denied.Set(k.repo, err)
+		a.denied.Set(k.Repo, err)
 	}
-	if isRateLimited(err) || isRateLimited(e.staleCause) {
-		a.names.served.unconfirmed.Add(k.repo)
+	if isRateLimited(err) || isRateLimited(e.StaleCause) {
+		a.names.served.unconfirmed.Add(k.Repo)
 	}
 	return e, err
 }
@@ -234,7 +235,7 @@ func (a *accessControl) logIn(
 		return resolved, a.deny(ctx, caller, k, rejectErr)
 	}
 	if resolved, err = a.checkPermission(ctx, caller, k); err == nil {
-		a.upstreams.credentials.add(k.repo, upstream.Secret(caller.Authorization))
+		a.upstreams.credentials.add(k.Repo, upstream.Secret(caller.Authorization))
 	}
 	return resolved, err
 }
@@ -246,13 +247,13 @@ func hasUpstreamCredentials(caller auth.Caller) bool {
 
 // lookUpPrivate looks up k with credentials. If k is a tag, the resolved digest from logIn overrides the cached digest.
 func (a *accessControl) lookUpPrivate(ctx context.Context, k cacheKey, resolved oci.Digest) (entry, error) {
-	if k.kind != tracker.ResolveTag || resolved.IsZero() {
+	if k.Kind != tracker.ResolveTag || resolved.IsZero() {
 		return a.names.lookUp(ctx, k, withCredentials)
 	}
 	e, err := a.names.lookUp(ctx, k, withCredentials) // look up the tag anyway, so that servers cache it
 	if err == nil && e.Digest != resolved {
-		a.names.cache.set(k, goneEntry(tagMoved, time.Now()))
-		return a.names.lookUp(ctx, digestKey(k.repo, resolved), withCredentials)
+		a.names.cache.Set(k, record.GoneEntry(record.TagMoved, time.Now()))
+		return a.names.lookUp(ctx, record.DigestKey(k.Repo, resolved), withCredentials)
 	}
 	return e, err
 }
@@ -265,7 +266,7 @@ func (a *accessControl) isAnonymous(ctx context.Context, repo oci.Repository) bo
 
 // deny returns the error for a client without upstream credentials. cause is the error from looking up k anonymously.
 func (a *accessControl) deny(ctx context.Context, caller auth.Caller, k cacheKey, cause error) error {
-	forbiddenLayer := errors.Is(cause, oci.ErrDenied) && a.names.served.isListedInOpenManifest(k.repo, k.ref.Digest)
+	forbiddenLayer := errors.Is(cause, oci.ErrDenied) && a.names.served.isListedInOpenManifest(k.Repo, k.Ref.Digest)
 	switch {
 	case isMissing(cause):
 		return oci.ErrNotFound
@@ -273,10 +274,10 @@ func (a *accessControl) deny(ctx context.Context, caller auth.Caller, k cacheKey
 		return cause
 	case caller.UsesFarmName: // credentials for the farm must not be sent to an upstream
 		return &auth.DeniedError{
-			Message: "private images from " + k.repo.Upstream + " cannot be pulled through the farm's own host name",
+			Message: "private images from " + k.Repo.Upstream + " cannot be pulled through the farm's own host name",
 		}
 	}
-	return a.unauthorized(ctx, caller, k.repo)
+	return a.unauthorized(ctx, caller, k.Repo)
 }
 
 const rejectionPadding = 100 * time.Millisecond

@@ -10,6 +10,7 @@ import (
 
 	"github.com/pullonce/pullonce/internal/auth"
 	"github.com/pullonce/pullonce/internal/blobstore"
+	"github.com/pullonce/pullonce/internal/mirror/record"
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
@@ -19,7 +20,7 @@ var (
 )
 
 // newTestMirror returns a Mirror that is not connected to a farm, so it can serve requests only from its cache.
-func newTestMirror(t *testing.T) *Mirror {
+func newTestMirror(t *testing.T, changes ...func(*Config)) *Mirror {
 	t.Helper()
 	log := slog.New(slog.DiscardHandler)
 	store, err := blobstore.Open(blobstore.Default(t.TempDir()), log)
@@ -32,6 +33,10 @@ func newTestMirror(t *testing.T) *Mirror {
 	hub := DefaultUpstream(oci.DockerHub)
 	hub.TagTTL = time.Hour
 	cfg.Upstreams[oci.DockerHub] = hub
+	for _, change := range changes {
+		change(&cfg)
+	}
+
 	upstreams, err := OpenUpstreams(cfg, store, log)
 	if err != nil {
 		t.Fatal(err)
@@ -56,10 +61,10 @@ func entryOf(content string, age time.Duration) entry {
 // authorized (P6).
 func TestManifestIgnoresTagMoveAfterAccessCheck(t *testing.T) {
 	m := newTestMirror(t)
-	tag := manifestKey(testRepo, latest, nil)
+	tag := record.ManifestKey(testRepo, latest, nil)
 	public, secret := entryOf("public", time.Second), entryOf("secret", 0)
 	secret.Private = true
-	m.cache.set(tag, public)
+	m.cache.Set(tag, public)
 
 	ctx := WithRequest(t.Context(), auth.Caller{})
 	err := m.Allow(ctx, auth.Request{
@@ -71,7 +76,7 @@ func TestManifestIgnoresTagMoveAfterAccessCheck(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	m.cache.set(tag, secret)
+	m.cache.Set(tag, secret)
 	if got, err := m.Manifest(ctx, testRepo, latest, nil, true); err != nil || got.Digest != public.Digest {
 		t.Errorf("Manifest() after the tag moved = %s, %v; want the authorized digest %s",
 			got.Digest, err, public.Digest)

@@ -3,30 +3,31 @@ package mirror
 import (
 	"time"
 
+	"github.com/pullonce/pullonce/internal/mirror/record"
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
 // An apiRootMemory implements upstream.APIRootMemory for one upstream. It stores the result in the form of a repository
 // link, so that it survives a restart and reaches the other servers.
 type apiRootMemory struct {
-	cache *entryCache
+	cache *record.Cache
 	key   cacheKey
 }
 
-func newAPIRootMemory(cache *entryCache, upstream string) apiRootMemory {
+func newAPIRootMemory(cache *record.Cache, upstream string) apiRootMemory {
 	roots := oci.Repository{Upstream: "pullonce.invalid", Path: "api-roots"}
-	return apiRootMemory{cache, blobKey(roots, oci.FromBytes(oci.SHA256, []byte(upstream)))}
+	return apiRootMemory{cache, record.BlobKey(roots, oci.FromBytes(oci.SHA256, []byte(upstream)))}
 }
 
 func (m apiRootMemory) Exists() bool {
-	e, ok := m.cache.get(m.key)
+	e, ok := m.cache.Get(m.key)
 	return ok && !e.Gone
 }
 
 func (m apiRootMemory) Set(exists bool) {
 	if exists {
-		m.cache.set(m.key, entry{Digest: m.key.ref.Digest, At: time.Now()})
+		m.cache.Set(m.key, entry{Digest: m.key.Ref.Digest, At: time.Now()})
 	} else {
-		m.cache.remove(m.key)
+		m.cache.Remove(m.key)
 	}
 }

@@ -30,12 +30,12 @@ type target struct {
 	cacheKey
 }
 
-func (t target) repository() oci.Repository { return t.repo }
+func (t target) repository() oci.Repository { return t.Repo }
 
 func (t target) want(size int64) transfer.BlobRequest {
 	return transfer.BlobRequest{
-		Repository: t.repo,
-		Digest:     t.ref.Digest,
+		Repository: t.Repo,
+		Digest:     t.Ref.Digest,
 		Size:       size,
 		ListedIn:   t.m.upstreams.listings.listedIn(t.cacheKey),
 	}
@@ -45,7 +45,7 @@ func (t target) want(size int64) transfer.BlobRequest {
 // upstream. The choice is cached for the client request, so that content is read from the same backend that Allow
 // checked.
 func (m *Mirror) backendFor(ctx context.Context, k cacheKey) backend {
-	if m.cfg.IsHosted(k.repo) {
+	if m.cfg.IsHosted(k.Repo) {
 		return hostedBackend{target{m, k}}
 	}
 
@@ -56,8 +56,8 @@ func (m *Mirror) backendFor(ctx context.Context, k cacheKey) backend {
 
 	request.routed = k
 	request.backend = upstreamBackend{target{m, k}}
-	if m.policy.HasImports(ctx, k.repo, k.kind == tracker.GetManifest) {
-		k.repo = oci.ImportRepository(m.cfg.HostedPrefix, k.repo)
+	if m.policy.HasImports(ctx, k.Repo, k.Kind == tracker.GetManifest) {
+		k.Repo = oci.ImportRepository(m.cfg.HostedPrefix, k.Repo)
 		if imported := (importBackend{hostedBackend{target{m, k}}}); imported.exists(ctx) {
 			request.backend = imported
 		}

@@ -7,6 +7,7 @@ import (
 	"log/slog"
 
 	"github.com/pullonce/pullonce/internal/blobstore"
+	"github.com/pullonce/pullonce/internal/mirror/record"
 	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/transfer"
 )
@@ -77,7 +78,7 @@ func (b *storedBlob) WriteRange(ctx context.Context, w io.Writer, off, n int64) 
 // the corrupt pieces.
 func (b *storedBlob) writeRepaired(ctx context.Context, w io.Writer, off, n int64) error {
 	b.m.metrics.repaired.Inc()
-	h, err := b.m.joinSwarm(ctx, target{b.m, blobKey(b.repo, b.blob.Digest())}.want(b.blob.Size()))
+	h, err := b.m.joinSwarm(ctx, target{b.m, record.BlobKey(b.repo, b.blob.Digest())}.want(b.blob.Size()))
 	if err != nil {
 		return err
 	}

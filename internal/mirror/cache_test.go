@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/pullonce/pullonce/internal/blobstore"
+	"github.com/pullonce/pullonce/internal/mirror/record"
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
@@ -20,7 +21,7 @@ func TestTagTTLAppliesAtReadTime(t *testing.T) {
 
 	restart := func(ttl time.Duration) *resolver {
 		cfg := Config{Upstreams: map[string]Upstream{oci.DockerHub: {TagTTL: ttl}}}
-		return &resolver{cache: newEntryCache(cfg, store, log), upstreams: &Upstreams{cfg: cfg}}
+		return &resolver{cache: record.NewCache(record.Config{}, store, log), upstreams: &Upstreams{cfg: cfg}}
 	}
 	version := func(text string, age time.Duration) entry {
 		return entry{Digest: oci.FromBytes(oci.SHA256, []byte(text)), At: time.Now().Add(-age)}
@@ -28,8 +29,8 @@ func TestTagTTLAppliesAtReadTime(t *testing.T) {
 
 	repo := oci.Repository{Upstream: oci.DockerHub, Path: "library/app"}
 	latest := oci.Reference{Tag: "latest"}
-	all := manifestKey(repo, latest, nil)
-	restart(time.Hour).cache.set(all, version("1", 10*time.Minute))
+	all := record.ManifestKey(repo, latest, nil)
+	restart(time.Hour).cache.Set(all, version("1", 10*time.Minute))
 
 	for ttl, want := range map[time.Duration]bool{time.Minute: false, time.Hour: true} {
 		if _, fresh := restart(ttl).cached(all, withoutCredentials); fresh != want {
@@ -38,43 +39,11 @@ func TestTagTTLAppliesAtReadTime(t *testing.T) {
 	}
 }
 
-// A tag is cached separately for each set of accepted media types. Once one client sees that the tag has moved, clients
-// that accept other types must no longer receive the old digest (P16).
-func TestTagMoveAppliesAcrossMediaTypes(t *testing.T) {
-	const index, manifest = oci.MediaTypeOCIIndex, oci.MediaTypeOCIManifest
-	old, moved := entryOf("old", time.Minute), entryOf("moved", 0)
-
-	for name, c := range map[string]struct {
-		engine, poller []string
-		newType        string
-		hasSeenOld     bool
-		want           oci.Digest
-	}{
-		"same media type":           {nil, []string{manifest}, manifest, false, moved.Digest},
-		"new type accepted by both": {nil, []string{index, manifest}, index, false, moved.Digest},
-		"new type not accepted":     {[]string{manifest}, nil, index, true, oci.Digest{}},
-		"possible format variant":   {[]string{manifest}, nil, index, false, old.Digest},
-	} {
-		cache := newTestMirror(t).cache
-		engine, poller := manifestKey(testRepo, latest, c.engine), manifestKey(testRepo, latest, c.poller)
-		cache.set(engine, old)
-		if c.hasSeenOld {
-			cache.set(poller, old)
-		}
-
-		moved.MediaType = c.newType
-		cache.set(poller, moved)
-		if got, _ := cache.get(engine); got.Digest != c.want {
-			t.Errorf("%s: after another client saw the tag move, the cached digest = %q; want %q",
-				name, got.Digest, c.want)
-		}
-	}
-}
-
 // A 404 response to an anonymous request invalidates a cached tag only if the tag is public and the request accepted
 // every media type for which the tag was cached.
 func TestNotFoundInvalidatesOnlyMatchingEntries(t *testing.T) {
-	narrow, all := manifestKey(testRepo, latest, []string{oci.MediaTypeOCIManifest}), manifestKey(testRepo, latest, nil)
+	narrow := record.ManifestKey(testRepo, latest, []string{oci.MediaTypeOCIManifest})
+	all := record.ManifestKey(testRepo, latest, nil)
 	for _, c := range []struct {
 		cached, missing cacheKey
 		isPrivate, want bool
@@ -82,12 +51,12 @@ func TestNotFoundInvalidatesOnlyMatchingEntries(t *testing.T) {
 		m := newTestMirror(t)
 		e := entryOf("1", time.Second)
 		e.Private = c.isPrivate
-		m.cache.set(c.cached, e)
+		m.cache.Set(c.cached, e)
 
 		m.names.recordRejection(c.missing, withoutCredentials, oci.ErrNotFound)
-		if got, _ := m.cache.get(c.cached); got.Gone != c.want {
+		if got, _ := m.cache.Get(c.cached); got.Gone != c.want {
 			t.Errorf("tag cached for media type set %d (private: %t) after a 404 for set %d: invalidated = %t; want %t",
-				c.cached.class, c.isPrivate, c.missing.class, got.Gone, c.want)
+				c.cached.Class, c.isPrivate, c.missing.Class, got.Gone, c.want)
 		}
 	}
 }
@@ -97,25 +66,11 @@ func TestTagTTLCappedAtOneHour(t *testing.T) {
 	m := &resolver{
 		upstreams: &Upstreams{cfg: Config{Upstreams: map[string]Upstream{oci.DockerHub: {TagTTL: 24 * time.Hour}}}},
 	}
-	if m.isFresh(manifestKey(testRepo, latest, nil), entryOf("1", time.Hour)) {
+	if m.isFresh(record.ManifestKey(testRepo, latest, nil), entryOf("1", time.Hour)) {
 		t.Error("1-hour-old entry is fresh with tag_ttl 24h; want it expired")
 	}
-	if !m.isFresh(manifestKey(testRepo, latest, nil), entryOf("1", 30*time.Minute)) {
+	if !m.isFresh(record.ManifestKey(testRepo, latest, nil), entryOf("1", 30*time.Minute)) {
 		t.Error("30-minute-old entry is expired with tag_ttl 24h; want it fresh")
-	}
-}
-
-// An older upstream response must not overwrite a newer one in the cache. Responses can arrive out of order, because
-// requests with different tokens are not coalesced.
-func TestCacheSetIgnoresOlderEntry(t *testing.T) {
-	cache := newTestMirror(t).cache
-	tag := manifestKey(testRepo, latest, nil)
-	want := entryOf("new", 0)
-
-	cache.set(tag, want)
-	cache.set(tag, entryOf("old", time.Second))
-	if got, _ := cache.get(tag); got.Digest != want.Digest {
-		t.Errorf("cached digest after setting an older entry = %s; want %s", got.Digest, want.Digest)
 	}
 }
 
@@ -124,15 +79,15 @@ func TestCacheSetIgnoresOlderEntry(t *testing.T) {
 func TestLastKnownDigestSurvives404ForOtherMediaTypes(t *testing.T) {
 	m := newTestMirror(t)
 	known := entryOf("1", time.Second)
-	m.cache.set(manifestKey(testRepo, latest, nil), known)
+	m.cache.Set(record.ManifestKey(testRepo, latest, nil), known)
 
 	accept := []string{oci.MediaTypeOCIIndex, oci.MediaTypeDockerList}
-	m.names.recordRejection(manifestKey(testRepo, latest, accept), withoutCredentials, oci.ErrNotFound)
+	m.names.recordRejection(record.ManifestKey(testRepo, latest, accept), withoutCredentials, oci.ErrNotFound)
 	if got, _ := m.Images().LastKnown(testRepo, latest.Tag, true); got != known.Digest {
 		t.Errorf("LastKnown() after a 404 for index media types = %q; want %s", got, known.Digest)
 	}
 
-	m.names.recordRejection(manifestKey(testRepo, latest, append(accept, known.MediaType)), withoutCredentials,
+	m.names.recordRejection(record.ManifestKey(testRepo, latest, append(accept, known.MediaType)), withoutCredentials,
 		oci.ErrNotFound)
 	if got, _ := m.Images().LastKnown(testRepo, latest.Tag, true); !got.IsZero() {
 		t.Errorf("LastKnown() after a 404 for the manifest's media type = %s; want no digest", got)
@@ -143,15 +98,15 @@ func TestLastKnownDigestSurvives404ForOtherMediaTypes(t *testing.T) {
 // the warm-up job was created.
 func TestExpireTagReplacesOlderDigest(t *testing.T) {
 	m := newTestMirror(t)
-	tag := manifestKey(testRepo, latest, nil)
+	tag := record.ManifestKey(testRepo, latest, nil)
 	warmed := entryOf("new", time.Second)
 	other := entryOf("other", 0)
 	other.MediaType = oci.MediaTypeDockerManifest
-	m.cache.set(tag, entryOf("old", 2*time.Second))
-	m.cache.set(manifestKey(testRepo, latest, []string{other.MediaType}), other)
+	m.cache.Set(tag, entryOf("old", 2*time.Second))
+	m.cache.Set(record.ManifestKey(testRepo, latest, []string{other.MediaType}), other)
 
 	m.Images().ExpireTag(oci.Image{Repository: testRepo, Tag: latest.Tag, Digest: warmed.Digest}, warmed.At)
-	if got, _ := m.cache.get(tag); got.Digest != warmed.Digest || !got.Expired {
+	if got, _ := m.cache.Get(tag); got.Digest != warmed.Digest || !got.Expired {
 		t.Errorf("entry after ExpireTag = %+v; want an expired entry with digest %s", got, warmed.Digest)
 	}
 }
@@ -161,11 +116,42 @@ func TestExpireTagReplacesOlderDigest(t *testing.T) {
 func TestExpireTagKeepsMatchingDigest(t *testing.T) {
 	m := newTestMirror(t)
 	warmed := entryOf("1", time.Second)
-	onlyOCI := manifestKey(testRepo, latest, []string{oci.MediaTypeOCIIndex, oci.MediaTypeOCIManifest})
-	m.cache.set(onlyOCI, warmed)
+	onlyOCI := record.ManifestKey(testRepo, latest, []string{oci.MediaTypeOCIIndex, oci.MediaTypeOCIManifest})
+	m.cache.Set(onlyOCI, warmed)
 
 	m.Images().ExpireTag(oci.Image{Repository: testRepo, Tag: latest.Tag, Digest: warmed.Digest}, time.Now())
-	if got, _ := m.cache.get(onlyOCI); got.Digest != warmed.Digest || !got.Expired {
+	if got, _ := m.cache.Get(onlyOCI); got.Digest != warmed.Digest || !got.Expired {
 		t.Errorf("entry after ExpireTag = %+v; want an expired entry with digest %s", got, warmed.Digest)
+	}
+}
+
+// Copies are written to disk, but are not sent back to other servers. If the store evicts a blob's link, the link is
+// saved again when it is used (P6, P15).
+func TestCopiedEntryIsSavedButNotResent(t *testing.T) {
+	m := newTestMirror(t)
+	e := entryOf("layer", time.Minute)
+	e.Private = true
+	link, tag := record.BlobKey(testRepo, e.Digest), record.ManifestKey(testRepo, latest, nil)
+	_, cursor := m.RecordsSince(0)
+
+	for _, k := range []cacheKey{link, tag} {
+		m.cache.SetCopy(k, e)
+		m.names.cached(k, withCredentials)
+	}
+
+	restarted := record.NewCache(record.Config{}, m.store, m.log)
+	for _, k := range []cacheKey{link, tag} {
+		if got, _ := restarted.Get(k); !got.Private || !got.At.Equal(e.At) {
+			t.Errorf("record on disk for %s = %+v; want a private entry with timestamp %v", k, got, e.At)
+		}
+	}
+	if _, next := m.RecordsSince(cursor); next != cursor {
+		t.Errorf("using copied entries queued %d records for other servers; want none", next-cursor)
+	}
+
+	m.store.DropRecord(link.Record())
+	m.names.cached(link, withCredentials)
+	if !m.store.HasRecord(link.Record()) || !m.store.HasRecord(record.PrivateBlobKey(e.Digest).Record()) {
+		t.Error("evicted blob link is not on disk after it was used again; want it saved again")
 	}
 }

@@ -17,15 +17,13 @@
 // The upstream backend relies on two types that can be read independently. accessControl (access.go, permissions.go)
 // authorizes requests. It calls resolver, which looks up upstream metadata:
 //
-//	lookup.go      gets an entry from the cache (cache.go) or a server; afterFailure handles errors
+//	lookup.go      gets an entry from the cache (package record) or a server; afterFailure handles errors
 //	resolve.go     queries the upstream on a server
 //	verify.go      verifies that an upstream has content that is hosted or private elsewhere
 //	rejections.go  determines what can still be served after an upstream rejection
-//	copies.go      replicates entries between servers for use during outages
 //	polls.go       records the lookups of keep rules and commands, and the effect of pins, for use during outages
 //	apiroot.go     remembers which upstreams respond to /v2/, to tell an outage from a deletion
 //	former.go      recovers the entries of pinned images after the farm's tokens are replaced
-//	stamp.go       determines which of two entries is newer
 //	identities.go  selects the credentials for a request
 //
 // body.go and ranges.go send blob data, and prefetch.go fetches layers before the client requests them. skipped.go

@@ -5,6 +5,7 @@ import (
 	"log/slog"
 
 	"github.com/pullonce/pullonce/internal/blobstore"
+	"github.com/pullonce/pullonce/internal/mirror/record"
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
@@ -24,7 +25,7 @@ func (n *resolver) storeEmbedded(ctx context.Context, repo oci.Repository, e ent
 // linkEmbedded gives part a repository link with the visibility of the manifest that embeds it. This exposes nothing,
 // because any client that can read the manifest has the data (P6). An existing link changes only to admit more clients.
 func (n *resolver) linkEmbedded(repo oci.Repository, part oci.Embedded, manifest entry) {
-	k := blobKey(repo, part.Digest)
+	k := record.BlobKey(repo, part.Digest)
 	link := entry{
 		Digest:  part.Digest,
 		Size:    int64(len(part.Data)),
@@ -35,22 +36,22 @@ func (n *resolver) linkEmbedded(repo oci.Repository, part oci.Embedded, manifest
 		Expired: true, // the upstream has not been asked about the part itself
 	}
 	if part.IsManifest() {
-		k = digestKey(repo, part.Digest)
+		k = record.DigestKey(repo, part.Digest)
 		link.MediaType = part.MediaType
 	}
 
 	// A private link gets the lowest stamp that replaces the known entry, so that a public link on any other node
 	// outranks it. It must not receive formerPrivateStamp unless its manifest has, because that stamp grants access.
-	known, isKnown := n.cache.get(k)
+	known, isKnown := n.cache.Get(k)
 	lowest := max(known.Stamp, formerPrivateStamp) + 1
 	if link.Private && (link.Stamp == 0 || link.Stamp > lowest) {
 		link.Stamp = lowest
 	}
 
-	isForbidden := part.IsManifest() && known.isGoneWithCredentials() && !known.Removed
+	isForbidden := part.IsManifest() && known.IsGoneWithCredentials() && !known.Removed
 	opens := n.upstreams.isOpen(repo, link) && !n.upstreams.isOpen(repo, known)
 	if !isForbidden && (!isKnown || known.Gone || opens) {
-		n.cache.set(k, link)
+		n.cache.Set(k, link)
 	}
 }
 

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/pullonce/pullonce/internal/blobstore"
+	"github.com/pullonce/pullonce/internal/mirror/record"
 	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/internal/upstream"
 	"github.com/pullonce/pullonce/transfer/tracker"
@@ -34,7 +35,7 @@ func ForgetFarm(store *blobstore.Store, isServer bool, keep ...string) {
 		return
 	}
 
-	for _, kind := range []string{manifestRecord, blobRecord} {
+	for _, kind := range []string{record.ManifestRecord, record.BlobRecord} {
 		for _, key := range store.RecordKeys(kind) {
 			if raw, stored, err := store.Record(kind, key); err == nil {
 				store.DropRecord(kind, key) // make room first; the new record is valid if the old one was
@@ -54,24 +55,24 @@ func (n *resolver) reinstatePinned(ctx context.Context, k cacheKey, lookupErr er
 	}
 
 	// A rejection that was recorded before the catalog was restored does not count, because it ignored the pin.
-	known, isKnown := n.cache.get(k)
+	known, isKnown := n.cache.Get(k)
 	hasEntry := isKnown && (!known.Gone || known.Removed)
-	if hasEntry || !n.policy.IsPinned(k.repo, k.ref.Digest) {
+	if hasEntry || !n.policy.IsPinned(k.Repo, k.Ref.Digest) {
 		return
 	}
 
 	// The lookup may have been anonymous, and the farm's credentials may still be able to confirm the link.
-	client, err := n.upstreams.client(k.repo)
+	client, err := n.upstreams.client(k.Repo)
 	if err != nil {
 		return
 	}
-	if !isOutage(lookupErr) && client.HasCredentials(k.repo.Path) {
+	if !isOutage(lookupErr) && client.HasCredentials(k.Repo.Path) {
 		if _, err := probe(ctx, client.As(upstream.Farm()), k); !oci.IsRejection(err) && !isForbidden(k, err) {
 			return
 		}
 	}
 
-	if wasPublic, err := n.policy.IsPinnedAsPublic(ctx, k.repo, k.ref.Digest); err == nil {
+	if wasPublic, err := n.policy.IsPinnedAsPublic(ctx, k.Repo, k.Ref.Digest); err == nil {
 		n.reinstate(ctx, k, wasPublic)
 	}
 }
@@ -85,7 +86,7 @@ func (n *resolver) reinstate(ctx context.Context, k cacheKey, wasPublic bool) {
 	}
 
 	e := entry{
-		Digest:  k.ref.Digest,
+		Digest:  k.Ref.Digest,
 		Size:    old.Size,
 		Private: old.Private || !wasPublic,
 		Shared:  old.Shared,
@@ -95,9 +96,9 @@ func (n *resolver) reinstate(ctx context.Context, k cacheKey, wasPublic bool) {
 	if e.Private {
 		e.Stamp = formerPrivateStamp
 	}
-	e.At = e.stampTime()
+	e.At = e.StampTime()
 
-	if k.kind == tracker.GetManifest {
+	if k.Kind == tracker.GetManifest {
 		body, isHeld := n.findManifest(ctx, e.Digest, true)
 		e.MediaType = cmp.Or(oci.DetectManifestType(body), old.MediaType)
 		e.Size = int64(len(body))
@@ -108,14 +109,14 @@ func (n *resolver) reinstate(ctx context.Context, k cacheKey, wasPublic bool) {
 
 		// Reinstate the parts first, so that no client starts a pull that it cannot finish.
 		for _, child := range m.Manifests {
-			n.reinstate(ctx, digestKey(k.repo, child.Digest), wasPublic)
+			n.reinstate(ctx, record.DigestKey(k.Repo, child.Digest), wasPublic)
 		}
 		for _, blob := range m.Blobs() {
-			n.reinstate(ctx, blobKey(k.repo, blob.Digest), wasPublic)
+			n.reinstate(ctx, record.BlobKey(k.Repo, blob.Digest), wasPublic)
 		}
 	}
 
-	n.cache.set(k, e)
+	n.cache.Set(k, e)
 }
 
 // isReinstatedPrivate reports whether k belongs to an image that the farm retains, and its newest entry is a private

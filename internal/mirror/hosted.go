@@ -7,6 +7,7 @@ import (
 	"fmt"
 
 	"github.com/pullonce/pullonce/internal/auth"
+	"github.com/pullonce/pullonce/internal/mirror/record"
 	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/transfer"
 	"github.com/pullonce/pullonce/transfer/search"
@@ -44,15 +45,15 @@ func (hostedBackend) allow(context.Context, auth.Caller) error { return oci.ErrN
 func (s hostedBackend) manifest(ctx context.Context, headOnly bool) (Manifest, error) {
 	out, err := s.readManifest(ctx)
 	if err == nil && !headOnly {
-		s.m.served.record(s.repo, out, false)
+		s.m.served.record(s.Repo, out, false)
 	}
 
-	_, isImport := oci.ImportedAt(s.repo.Path)
+	_, isImport := oci.ImportedAt(s.Repo.Path)
 	isResolved := !out.Digest.IsZero() && !out.Stale
 	switch mayPrecedePush := headOnly && !isImport && isResolved; {
 	case !mayPrecedePush:
 	case err == nil && auth.CallerOf(ctx).SkipsKnownImages:
-		err = s.m.hosted.CheckImage(ctx, s.repo, out.Digest)
+		err = s.m.hosted.CheckImage(ctx, s.Repo, out.Digest)
 	case err != nil && s.m.hosted.ConfirmLoss(ctx, out.Digest):
 		err = fmt.Errorf("manifest %s is lost: %w", out.Digest, oci.ErrNotFound)
 	}
@@ -66,11 +67,11 @@ func (s hostedBackend) manifest(ctx context.Context, headOnly bool) (Manifest, e
 // for a lost manifest is not oci.ErrNotFound, which would make a backup skip the image.
 func (s hostedBackend) readManifest(ctx context.Context) (out Manifest, err error) {
 	m := s.m
-	out.Digest = s.ref.Digest
-	if s.ref.Tag != "" {
-		out.Digest, out.Stale, err = m.hosted.ResolveTag(ctx, s.repo, s.ref.Tag)
+	out.Digest = s.Ref.Digest
+	if s.Ref.Tag != "" {
+		out.Digest, out.Stale, err = m.hosted.ResolveTag(ctx, s.Repo, s.Ref.Tag)
 	} else {
-		out.MediaType, err = m.hosted.ResolveManifest(ctx, s.repo, s.ref.Digest)
+		out.MediaType, err = m.hosted.ResolveManifest(ctx, s.Repo, s.Ref.Digest)
 	}
 	if err != nil {
 		return Manifest{}, err
@@ -78,7 +79,7 @@ func (s hostedBackend) readManifest(ctx context.Context) (out Manifest, err erro
 
 	mediaType, raw, err := m.store.Manifest(out.Digest)
 	if err != nil {
-		reply, err := m.fetchHostedManifest(ctx, digestKey(s.repo, out.Digest))
+		reply, err := m.fetchHostedManifest(ctx, record.DigestKey(s.Repo, out.Digest))
 		if err != nil {
 			return out, err
 		}
@@ -90,7 +91,7 @@ func (s hostedBackend) readManifest(ctx context.Context) (out Manifest, err erro
 	out.Raw = raw
 	out.Size = int64(len(raw))
 
-	m.repoLinks.Add(s.repo, out.Digest, out.Size)
+	m.repoLinks.Add(s.Repo, out.Digest, out.Size)
 	return out, nil
 }
 
@@ -108,13 +109,13 @@ func (m *Mirror) fetchHostedManifest(ctx context.Context, k cacheKey) (tracker.R
 			return m.findHostedManifest(ctx, k)
 		}
 
-		reply, err := m.owners.QueryOwner(ctx, k.ref.Digest.String(), k.query(), queryLocal)
+		reply, err := m.owners.QueryOwner(ctx, k.Ref.Digest.String(), k.Query(), queryLocal)
 		if isOutage(err) && !searched { // QueryOwner may skip queryLocal if upstream fallback is disabled
 			reply, err = queryLocal(ctx, search.Attempt{})
 		}
 
 		if err == nil {
-			m.names.storeManifest(k.repo, reply.Digest, reply.MediaType, reply.Body)
+			m.names.storeManifest(k.Repo, reply.Digest, reply.MediaType, reply.Body)
 		}
 		return reply, err
 	})
@@ -123,11 +124,11 @@ func (m *Mirror) fetchHostedManifest(ctx context.Context, k cacheKey) (tracker.R
 // findHostedManifest returns a hosted manifest from this node's disk or from any other node. The requesting node has
 // already checked its client's permission.
 func (m *Mirror) findHostedManifest(ctx context.Context, k cacheKey) (tracker.Response, error) {
-	d := k.ref.Digest
-	if k.kind != tracker.GetManifest {
+	d := k.Ref.Digest
+	if k.Kind != tracker.GetManifest {
 		return tracker.Response{}, fmt.Errorf(
 			"%w: hosted repositories accept only manifest queries, but this query has type %d",
-			oci.ErrUnsupported, k.kind)
+			oci.ErrUnsupported, k.Kind)
 	}
 
 	if mediaType, raw, err := m.store.Manifest(d); err == nil {
@@ -141,7 +142,7 @@ func (m *Mirror) findHostedManifest(ctx context.Context, k cacheKey) (tracker.Re
 
 	// Prefer the media type from the catalog, because a manifest without a mediaType field does not identify its own
 	// type.
-	pushedAs, _ := m.hosted.ResolveManifest(ctx, k.repo, d)
+	pushedAs, _ := m.hosted.ResolveManifest(ctx, k.Repo, d)
 	return tracker.Response{
 		Digest:    d,
 		MediaType: cmp.Or(pushedAs, oci.DetectManifestType(raw)),
@@ -159,18 +160,18 @@ func (s hostedBackend) blob(ctx context.Context, ranged bool) (Blob, error) {
 	if !ranged {
 		return s.m.openWhole(ctx, want)
 	}
-	if b, err := s.m.openStored(s.repo, s.ref.Digest); !errors.Is(err, errNotStored) {
+	if b, err := s.m.openStored(s.Repo, s.Ref.Digest); !errors.Is(err, errNotStored) {
 		return b, err
 	}
 	return s.m.newRangeBlob(want), nil
 }
 
 func (s hostedBackend) statBlob(ctx context.Context) (int64, error) {
-	return s.m.hosted.StatBlob(ctx, s.repo, s.ref.Digest)
+	return s.m.hosted.StatBlob(ctx, s.Repo, s.Ref.Digest)
 }
 
 func (s hostedBackend) referrers(ctx context.Context) (Page, error) {
-	raw, err := s.m.hosted.ReferrersIndex(ctx, s.repo, s.ref.Digest, s.last)
+	raw, err := s.m.hosted.ReferrersIndex(ctx, s.Repo, s.Ref.Digest, s.Last)
 	return Page{Raw: raw, Filtered: true}, err
 }
 
@@ -182,12 +183,12 @@ func (hostedBackend) allowPeer(context.Context) error       { return nil }
 func (hostedBackend) confirmRepoLink(context.Context) error { return nil } // wantBlob performs this check
 
 func (s hostedBackend) currentDigest(ctx context.Context) (oci.Digest, error) {
-	d, _, err := s.m.hosted.ResolveTag(ctx, s.repo, s.ref.Tag)
+	d, _, err := s.m.hosted.ResolveTag(ctx, s.Repo, s.Ref.Tag)
 	return d, err
 }
 
 func (s hostedBackend) blobSize(ctx context.Context) (int64, error) {
-	return s.m.hosted.ResolveBlob(ctx, s.repo, s.ref.Digest)
+	return s.m.hosted.ResolveBlob(ctx, s.Repo, s.Ref.Digest)
 }
 
 // wantBlob gets the blob's size from the catalog. It does not trust the manifest, because an incorrect size could

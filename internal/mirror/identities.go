@@ -90,20 +90,20 @@ const assumedPrivateAge = time.Minute
 func (u *Upstreams) tryIdentities(
 	ctx context.Context, k cacheKey, r requestAuth, request func(identity, *upstream.Client) (entry, error),
 ) (entry, error) {
-	client, err := u.client(k.repo)
+	client, err := u.client(k.Repo)
 	if err != nil {
 		return entry{}, err
 	}
 
 	identities := u.identities(client, k, r)
 	if len(identities) == 0 {
-		last, _ := u.rejections.Get(k.repo)
+		last, _ := u.rejections.Get(k.Repo)
 		return entry{}, cmp.Or(last.err, oci.ErrUnauthorized)
 	}
 
 	var anonymousErr, credentialsErr error
 	isPublic := sync.OnceValue(func() bool { // must be called after the anonymous request
-		return isRateLimited(anonymousErr) && !k.isList() && client.IsPublic(ctx, k.repo.Path)
+		return isRateLimited(anonymousErr) && !k.IsList() && client.IsPublic(ctx, k.Repo.Path)
 	})
 
 	for _, who := range identities {
@@ -125,7 +125,7 @@ func (u *Upstreams) tryIdentities(
 		}
 
 		if err == nil {
-			isHidden := isMissing(anonymousErr) && !k.isList()
+			isHidden := isMissing(anonymousErr) && !k.IsList()
 			if isHidden && !r.skipRejectionCache {
 				u.recordRejection(k, rejection{anonymousErr, sent})
 			}
@@ -146,7 +146,7 @@ func (u *Upstreams) tryIdentities(
 			err = anonymousErr
 		}
 		if who.client != "" && errors.Is(err, oci.ErrUnauthorized) {
-			u.credentials.remove(k.repo, who.client)
+			u.credentials.remove(k.Repo, who.client)
 		}
 		if ctx.Err() != nil || !credentialMayHelp(err) {
 			return entry{}, err
@@ -163,8 +163,8 @@ func (u *Upstreams) tryIdentities(
 // shared and has the same digest. This prevents such content from being marked private when a rate limit forces the use
 // of credentials.
 func (u *Upstreams) keepOpen(k cacheKey, e entry) entry {
-	before, _ := u.cache.get(k)
-	if e.Private && !k.isList() && before.Digest == e.Digest && u.wasOpen(k) {
+	before, _ := u.cache.Get(k)
+	if e.Private && !k.IsList() && before.Digest == e.Digest && u.wasOpen(k) {
 		e.Private = before.Private
 		e.Shared = before.Shared
 	}
@@ -181,8 +181,8 @@ const rejectionTTL = time.Minute
 // private (ADR 11).
 func (u *Upstreams) identities(client *upstream.Client, k cacheKey, r requestAuth) []identity {
 	var authenticated []identity
-	shared := u.isShared(k.repo)
-	hasFarm := client.HasCredentials(k.repo.Path)
+	shared := u.isShared(k.Repo)
+	hasFarm := client.HasCredentials(k.Repo.Path)
 	if shared && hasFarm {
 		authenticated = append(authenticated, identity{Identity: upstream.Farm(), shared: true})
 	}
@@ -191,7 +191,7 @@ func (u *Upstreams) identities(client *upstream.Client, k cacheKey, r requestAut
 			identity{Identity: upstream.ClientIdentity(bearer(r.token)), client: bearer(r.token)})
 	}
 	if r.credentials && !r.remote {
-		for _, secret := range u.credentials.list(k.repo) {
+		for _, secret := range u.credentials.list(k.Repo) {
 			authenticated = append(authenticated, identity{Identity: upstream.ClientIdentity(secret), client: secret})
 		}
 		if !shared && hasFarm {
@@ -221,7 +221,7 @@ func (u *Upstreams) identities(client *upstream.Client, k cacheKey, r requestAut
 // applied to other keys, a public tag in a partly public repository would appear private, and any token that can read
 // the tag would gain a permission for the whole repository (P6).
 func (u *Upstreams) skipsAnonymous(k cacheKey, hasCredentials bool) bool {
-	last, rejected := u.rejections.Get(k.repo)
+	last, rejected := u.rejections.Get(k.Repo)
 	if !rejected || time.Since(last.at) >= rejectionTTL || u.wasPublic(k) {
 		return false
 	}
@@ -230,21 +230,21 @@ func (u *Upstreams) skipsAnonymous(k cacheKey, hasCredentials bool) bool {
 		return true
 	}
 	at, rejected := u.rejectedKeys.Get(k)
-	return rejected && time.Since(at) < u.config(k.repo).TagTTL
+	return rejected && time.Since(at) < u.config(k.Repo).TagTTL
 }
 
 func (u *Upstreams) recordAnonymousResult(k cacheKey, err error) {
 	switch {
-	case err == nil && !k.isList():
-		u.rejections.Remove(k.repo)
+	case err == nil && !k.IsList():
+		u.rejections.Remove(k.Repo)
 	case isRepositoryDenial(k, err):
 		u.recordRejection(k, rejection{err, time.Now()})
 	}
 }
 
 func (u *Upstreams) recordRejection(k cacheKey, r rejection) {
-	u.rejections.Set(k.repo, r)
-	if k.kind != tracker.StatBlob { // lookUpOpen caches blob denials
+	u.rejections.Set(k.Repo, r)
+	if k.Kind != tracker.StatBlob { // lookUpOpen caches blob denials
 		u.rejectedKeys.Set(k, r.at)
 	}
 }
@@ -252,8 +252,8 @@ func (u *Upstreams) recordRejection(k cacheKey, r rejection) {
 // isRepositoryDenial reports whether the error of an anonymous request for k suggests a private repository. Upstreams
 // may deny access to lists and individual layers even in public repositories.
 func isRepositoryDenial(k cacheKey, err error) bool {
-	forbiddenLayer := k.kind == tracker.StatBlob && errors.Is(err, oci.ErrDenied)
-	return isDenial(err) && !k.isList() && !forbiddenLayer
+	forbiddenLayer := k.Kind == tracker.StatBlob && errors.Is(err, oci.ErrDenied)
+	return isDenial(err) && !k.IsList() && !forbiddenLayer
 }
 
 // isShared reports whether repo is configured as shared, so that any client may read it using the farm's credentials.
@@ -271,11 +271,11 @@ func (u *Upstreams) isOpen(repo oci.Repository, e entry) bool {
 
 // wasOpen reports whether the cached entry for k is public or shared.
 func (u *Upstreams) wasOpen(k cacheKey) bool {
-	e, ok := u.cache.get(k)
-	return ok && !e.Gone && u.isOpen(k.repo, e)
+	e, ok := u.cache.Get(k)
+	return ok && !e.Gone && u.isOpen(k.Repo, e)
 }
 
 func (u *Upstreams) wasPublic(k cacheKey) bool {
-	e, ok := u.cache.get(k)
+	e, ok := u.cache.Get(k)
 	return ok && !e.Gone && !e.Private
 }

@@ -13,6 +13,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/pullonce/pullonce/internal/farm/timing"
+	"github.com/pullonce/pullonce/internal/mirror/record"
 	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/internal/upstream"
 	"github.com/pullonce/pullonce/transfer"
@@ -42,12 +43,12 @@ type imageBackend interface {
 // Source returns the repository from which the manifest d is served. This is repo, unless d was imported into a hosted
 // repository.
 func (c Images) Source(ctx context.Context, repo oci.Repository, d oci.Digest) oci.Repository {
-	return c.m.backendFor(ctx, digestKey(repo, d)).repository()
+	return c.m.backendFor(ctx, record.DigestKey(repo, d)).repository()
 }
 
 // ImportedTag returns the most recently imported digest for an upstream tag, or the zero digest if there is none.
 func (c Images) ImportedTag(ctx context.Context, repo oci.Repository, tag string) (d oci.Digest) {
-	if src, ok := c.m.backendFor(ctx, manifestKey(repo, oci.Reference{Tag: tag}, nil)).(importBackend); ok {
+	if src, ok := c.m.backendFor(ctx, record.ManifestKey(repo, oci.Reference{Tag: tag}, nil)).(importBackend); ok {
 		d, _ = src.currentDigest(ctx)
 	}
 	return d
@@ -56,15 +57,15 @@ func (c Images) ImportedTag(ctx context.Context, repo oci.Repository, tag string
 // IsPublic reports whether an upstream manifest can be read without client credentials. It may query the upstream, and
 // returns false if the query fails. Unlike [Mirror.Allow], it does not report the failure as a failed pull.
 func (c Images) IsPublic(ctx context.Context, repo oci.Repository, d oci.Digest) bool {
-	return c.m.backendFor(ctx, digestKey(repo, d)).isPublic(ctx)
+	return c.m.backendFor(ctx, record.DigestKey(repo, d)).isPublic(ctx)
 }
 
 // ConfirmPublic reports whether the upstream supplies the image's manifest without credentials. It asks the upstream
 // itself, because a compromised server could have forged the cached entry. It therefore returns false during an outage
 // and on a node without egress, as well as for a manifest that is not cached.
 func (c Images) ConfirmPublic(ctx context.Context, image oci.Image) bool {
-	k := digestKey(image.Repository, image.Digest)
-	client, err := c.m.upstreams.client(k.repo)
+	k := record.DigestKey(image.Repository, image.Digest)
+	client, err := c.m.upstreams.client(k.Repo)
 	if err != nil || !c.m.names.hasEgress || !c.m.upstreams.wasPublic(k) {
 		return false
 	}
@@ -72,13 +73,13 @@ func (c Images) ConfirmPublic(ctx context.Context, image oci.Image) bool {
 	ctx, cancel := context.WithTimeout(ctx, timing.DirectRequestWait)
 	defer cancel()
 	_, err = probe(ctx, client.As(upstream.Anonymous()), k)
-	return err == nil || (isRateLimited(err) && client.IsPublic(ctx, k.repo.Path))
+	return err == nil || (isRateLimited(err) && client.IsPublic(ctx, k.Repo.Path))
 }
 
 // WasOpen reports whether an upstream manifest is readable by all clients, according to the latest entry on this node
 // or a server. It does not contact the upstream, and returns false for an unknown manifest.
 func (c Images) WasOpen(ctx context.Context, repo oci.Repository, d oci.Digest) bool {
-	k := digestKey(repo, d)
+	k := record.DigestKey(repo, d)
 	if _, isImported := c.m.backendFor(ctx, k).(importBackend); isImported {
 		return true
 	}
@@ -86,7 +87,7 @@ func (c Images) WasOpen(ctx context.Context, repo oci.Repository, d oci.Digest) 
 		return false
 	}
 
-	if e, ok := c.m.cache.get(k); ok && c.m.names.isFresh(k, e) {
+	if e, ok := c.m.cache.Get(k); ok && c.m.names.isFresh(k, e) {
 		return c.m.names.permits(withoutCredentials, repo, e)
 	}
 	_, isOpen := c.m.names.latest(ctx, k, withoutCredentials)
@@ -98,7 +99,7 @@ func (c Images) WasOpen(ctx context.Context, repo oci.Repository, d oci.Digest) 
 func (c Images) NeedsCredentials(ctx context.Context, image oci.Image) bool {
 	m := c.m
 	repo := image.Repository
-	k := digestKey(repo, image.Digest)
+	k := record.DigestKey(repo, image.Digest)
 	if m.cfg.IsHosted(repo) || m.upstreams.wasOpen(k) {
 		return false
 	}
@@ -109,7 +110,7 @@ func (c Images) NeedsCredentials(ctx context.Context, image oci.Image) bool {
 // result for outages without changing LastKnown. It returns oci.ErrDenied when the farm's own credential cannot read
 // the tag.
 func (c Images) Current(ctx context.Context, repo oci.Repository, tag string) (oci.Digest, error) {
-	return c.m.backendFor(ctx, manifestKey(repo, oci.Reference{Tag: tag}, nil)).currentDigest(ctx)
+	return c.m.backendFor(ctx, record.ManifestKey(repo, oci.Reference{Tag: tag}, nil)).currentDigest(ctx)
 }
 
 // LastKnown returns the latest digest that this node has cached for a tag, and the age of the entry. It returns the
@@ -118,7 +119,7 @@ func (c Images) Current(ctx context.Context, repo oci.Repository, tag string) (o
 // If forAll is true, it ignores digests that may be specific to one platform. An upstream may return such a digest to a
 // client that does not accept both index types.
 func (c Images) LastKnown(repo oci.Repository, tag string, forAll bool) (oci.Digest, time.Duration) {
-	last, ok := c.newest(repo, c.m.cache.classes(repo, tag), forAll)
+	last, ok := c.newest(repo, c.m.cache.Classes(repo, tag), forAll)
 	if !ok {
 		return oci.Digest{}, 0
 	}
@@ -127,12 +128,12 @@ func (c Images) LastKnown(repo oci.Repository, tag string, forAll bool) (oci.Dig
 
 // newest implements LastKnown, given a tag's entries for all client classes.
 func (c Images) newest(repo oci.Repository, classes map[cacheKey]entry, forAll bool) (entry, bool) {
-	indexes := acceptClass([]string{oci.MediaTypeOCIIndex, oci.MediaTypeDockerList})
+	indexes := record.AcceptClass([]string{oci.MediaTypeOCIIndex, oci.MediaTypeDockerList})
 	var last entry
 	for k, e := range classes {
-		suitsAll := k.acceptsAll(indexes) || oci.IsIndexType(e.MediaType)
+		suitsAll := k.AcceptsAll(indexes) || oci.IsIndexType(e.MediaType)
 		usable := suitsAll || !forAll
-		if usable && !e.Digest.IsZero() && e.compare(last) > 0 {
+		if usable && !e.Digest.IsZero() && e.Compare(last) > 0 {
 			last = e
 		}
 	}
@@ -143,8 +144,8 @@ func (c Images) newest(repo oci.Repository, classes map[cacheKey]entry, forAll b
 	for k, e := range classes {
 		// Treat the tag as deleted only if the rejected request had access and accepted the media type. Otherwise, an
 		// upstream may return "not found" for a tag that exists.
-		hadAccess := e.isGoneWithCredentials() || c.m.upstreams.isOpen(repo, last)
-		if e.Gone && !e.Removed && !e.isFromPin() && hadAccess && k.accepts(last.MediaType) && e.compare(last) >= 0 {
+		hadAccess := e.IsGoneWithCredentials() || c.m.upstreams.isOpen(repo, last)
+		if e.Gone && !e.Removed && !e.IsFromPin() && hadAccess && k.Accepts(last.MediaType) && e.Compare(last) >= 0 {
 			return entry{}, false
 		}
 	}
@@ -163,13 +164,13 @@ func (c Images) Allow(ctx context.Context, repo oci.Repository, d oci.Digest) er
 	if err := c.m.CheckBlocked(repo, d); err != nil {
 		return err
 	}
-	return c.m.backendFor(ctx, digestKey(repo, d)).allowFarm(ctx)
+	return c.m.backendFor(ctx, record.DigestKey(repo, d)).allowFarm(ctx)
 }
 
 // WasServed reports whether this node or any server has a record that repo contains the manifest d. It does not contact
 // the upstream.
 func (c Images) WasServed(ctx context.Context, repo oci.Repository, d oci.Digest) bool {
-	return c.m.names.wasConfirmed(ctx, digestKey(repo, d))
+	return c.m.names.wasConfirmed(ctx, record.DigestKey(repo, d))
 }
 
 // Manifest fetches the manifest d of repo to this node's disk, and returns it. Write errors are ignored, because the
@@ -181,7 +182,7 @@ func (c Images) Manifest(
 		return "", nil, err
 	}
 
-	src := c.m.backendFor(ctx, digestKey(repo, d))
+	src := c.m.backendFor(ctx, record.DigestKey(repo, d))
 	found, err := src.readManifest(ctx)
 	if err != nil {
 		return "", nil, err
@@ -204,7 +205,7 @@ func (c Images) HeldManifest(ctx context.Context, d oci.Digest) (mediaType strin
 // Size returns the size in bytes of the blob d in repo, or -1 if the upstream does not report it. It does not download
 // the blob.
 func (c Images) Size(ctx context.Context, repo oci.Repository, d oci.Digest) (int64, error) {
-	return c.m.backendFor(ctx, blobKey(repo, d)).blobSize(ctx)
+	return c.m.backendFor(ctx, record.BlobKey(repo, d)).blobSize(ctx)
 }
 
 // Fetch blocks until this node has one of an image's blobs and its repository link, so that it can serve the blob in an
@@ -215,7 +216,7 @@ func (c Images) Size(ctx context.Context, repo oci.Repository, d oci.Digest) (in
 // imports.
 func (c Images) Fetch(ctx context.Context, image oci.Image, blob oci.Descriptor) error {
 	repo := image.Repository
-	k := blobKey(repo, blob.Digest)
+	k := record.BlobKey(repo, blob.Digest)
 	src := c.m.backendFor(ctx, k)
 	err := c.fetchFrom(ctx, src, blob)
 
@@ -258,7 +259,7 @@ func (c Images) ConfirmUpstreamLinks(ctx context.Context, image oci.Image, blobs
 		if ctx.Err() != nil {
 			break
 		}
-		src := upstreamBackend{target{c.m, blobKey(repo, blob.Digest)}}
+		src := upstreamBackend{target{c.m, record.BlobKey(repo, blob.Digest)}}
 		lookups.Go(func() error { return src.confirmRepoLink(ctx) })
 	}
 	_ = lookups.Wait()
@@ -271,7 +272,7 @@ func (c Images) FetchForPeer(ctx context.Context, repo oci.Repository, blob oci.
 	if c.m.isStored(blob.Digest) {
 		return nil
 	}
-	src := c.m.backendFor(ctx, blobKey(repo, blob.Digest))
+	src := c.m.backendFor(ctx, record.BlobKey(repo, blob.Digest))
 	if err := src.allowPeer(ctx); err != nil {
 		return err
 	}
@@ -315,7 +316,7 @@ func (c Images) openBlob(ctx context.Context, repo oci.Repository, blob oci.Desc
 		return nil, err
 	}
 
-	src := c.m.backendFor(ctx, blobKey(repo, blob.Digest))
+	src := c.m.backendFor(ctx, record.BlobKey(repo, blob.Digest))
 	// Check that the blob belongs to repo, because a manifest could reference another repository's private layer.
 	if err := src.confirmRepoLink(ctx); err != nil {
 		return nil, explainDenial(repo, err)
@@ -335,7 +336,7 @@ func (c Images) Referrers(ctx context.Context, repo oci.Repository, d oci.Digest
 	if c.m.cfg.IsHosted(repo) {
 		e.Body, err = c.m.hosted.ReferrersIndex(ctx, repo, d, "")
 	} else {
-		e, err = c.m.names.lookUp(ctx, referrersKey(repo, d, ""), withCredentials)
+		e, err = c.m.names.lookUp(ctx, record.ReferrersKey(repo, d, ""), withCredentials)
 	}
 	if err != nil {
 		return nil, err
@@ -354,7 +355,7 @@ func (c Images) Signature(ctx context.Context, repo oci.Repository, d oci.Digest
 	}
 
 	// All hosts that warm an image look for its signature, and a lookup of a missing tag may count as a pull.
-	k := manifestKey(repo, oci.Reference{Tag: tag}, nil)
+	k := record.ManifestKey(repo, oci.Reference{Tag: tag}, nil)
 	if last, _ := c.m.names.latest(ctx, k, withoutCredentials); last.Missing && time.Since(last.At) < timing.HintTTL {
 		return oci.Digest{}, nil
 	}
@@ -373,8 +374,8 @@ func (c Images) Signature(ctx context.Context, repo oci.Repository, d oci.Digest
 // might pin that digest for all hosts.
 func (c Images) Known() []oci.Image {
 	names := c.knownTags()
-	for _, k := range c.m.cache.storedKeys(manifestRecord) {
-		name := oci.Image{Repository: k.repo, Digest: k.ref.Digest}
+	for _, k := range c.m.cache.StoredKeys(record.ManifestRecord) {
+		name := oci.Image{Repository: k.Repo, Digest: k.Ref.Digest}
 		if c.hasManifest(name) {
 			names = append(names, name)
 		}
@@ -405,7 +406,7 @@ func (c Images) knownTags() []oci.Image {
 	}
 
 	var tags []resolvedTag
-	for name, classes := range c.m.cache.allTags {
+	for name, classes := range c.m.cache.AllTags {
 		if e, ok := c.newest(name.Repository, classes, true); ok {
 			tags = append(tags, resolvedTag{name.At(e.Digest), e.At})
 		}
@@ -430,7 +431,7 @@ func (c Images) hasManifest(image oci.Image) bool {
 	if !c.isManifest(image.Digest) {
 		return false
 	}
-	e, ok := c.m.cache.get(digestKey(image.Repository, image.Digest))
+	e, ok := c.m.cache.Get(record.DigestKey(image.Repository, image.Digest))
 	return ok && !e.Gone
 }
 
@@ -441,7 +442,7 @@ func (c Images) ForgetTags(image oci.Image) {
 		c.forgetTag(image.Repository, image.Tag)
 	}
 
-	for name, classes := range c.m.cache.allTags {
+	for name, classes := range c.m.cache.AllTags {
 		if name.Repository != image.Repository {
 			continue
 		}
@@ -454,8 +455,8 @@ func (c Images) ForgetTags(image oci.Image) {
 }
 
 func (c Images) forgetTag(repo oci.Repository, tag string) {
-	for k := range c.m.cache.classes(repo, tag) {
-		c.m.cache.remove(k)
+	for k := range c.m.cache.Classes(repo, tag) {
+		c.m.cache.Remove(k)
 	}
 }
 
@@ -471,29 +472,29 @@ func (c Images) ExpireTag(image oci.Image, at time.Time) {
 	// the manifest's repository link.
 	warmed := entry{Digest: image.Digest, Private: true, At: at, Stamp: at.UnixNano(), Expired: true}
 
-	all := manifestKey(image.Repository, oci.Reference{Tag: image.Tag}, nil)
-	for k, e := range c.m.cache.classes(image.Repository, image.Tag) {
+	all := record.ManifestKey(image.Repository, oci.Reference{Tag: image.Tag}, nil)
+	for k, e := range c.m.cache.Classes(image.Repository, image.Tag) {
 		switch {
 		case e.At.After(warmed.At):
-		case e.Digest == image.Digest && !e.Gone, e.stampTime().After(warmed.At): // keep as a fallback for outages
+		case e.Digest == image.Digest && !e.Gone, e.StampTime().After(warmed.At): // keep as a fallback for outages
 			e.Expired = true
-			c.m.cache.set(k, e)
+			c.m.cache.Set(k, e)
 		case k != all:
-			c.m.cache.remove(k)
+			c.m.cache.Remove(k)
 		}
 	}
 
-	if e, _ := c.m.cache.get(all); !e.stampTime().After(warmed.At) {
-		c.m.cache.set(all, warmed)
+	if e, _ := c.m.cache.Get(all); !e.StampTime().After(warmed.At) {
+		c.m.cache.Set(all, warmed)
 	}
 }
 
 // LinkedAt returns when the link between repo and the blob or manifest d was last confirmed, according to this node's
 // entries. It returns the zero time if there is no link.
 func (c Images) LinkedAt(repo oci.Repository, d oci.Digest) (at time.Time) {
-	for _, k := range []cacheKey{digestKey(repo, d), blobKey(repo, d)} {
-		if e, ok := c.m.cache.get(k); ok && !e.Gone && e.stampTime().After(at) {
-			at = e.stampTime()
+	for _, k := range []cacheKey{record.DigestKey(repo, d), record.BlobKey(repo, d)} {
+		if e, ok := c.m.cache.Get(k); ok && !e.Gone && e.StampTime().After(at) {
+			at = e.StampTime()
 		}
 	}
 	return at
@@ -503,7 +504,7 @@ func (c Images) LinkedAt(repo oci.Repository, d oci.Digest) (at time.Time) {
 // recently served manifests.
 func (c Images) RemoveRepoLink(repo oci.Repository, d oci.Digest) {
 	c.m.repoLinks.Remove(repo, d)
-	c.m.cache.remove(digestKey(repo, d))
+	c.m.cache.Remove(record.DigestKey(repo, d))
 	c.m.served.recent.Remove(repo)
 }
 
@@ -516,9 +517,9 @@ func (c Images) RetainRepoLink(ctx context.Context, repo oci.Repository, d oci.D
 		return
 	}
 
-	for _, k := range []cacheKey{digestKey(repo, d), blobKey(repo, d)} {
+	for _, k := range []cacheKey{record.DigestKey(repo, d), record.BlobKey(repo, d)} {
 		// Check even a private or removed link, which may be a copy from a server that ran the command first.
-		if c.m.cache.keepLink(k, makePrivate) && c.m.cfg.Server {
+		if c.m.cache.KeepLink(k, makePrivate) && c.m.cfg.Server {
 			_, _ = c.m.requests.join(ctx, "check "+k.String(), func(ctx context.Context) (any, error) {
 				return c.m.names.resolve(ctx, k, withoutCredentials)
 			})
@@ -532,13 +533,13 @@ func (c Images) RetainRepoLink(ctx context.Context, repo oci.Repository, d oci.D
 // unavailable or slow.
 func (c Images) RestorePublicAccess(ctx context.Context, image oci.Image, parts iter.Seq[oci.Digest]) {
 	repo := image.Repository
-	if !c.m.upstreams.wasOpen(digestKey(repo, image.Digest)) {
+	if !c.m.upstreams.wasOpen(record.DigestKey(repo, image.Digest)) {
 		return
 	}
 
 	for d := range parts {
-		for _, k := range []cacheKey{digestKey(repo, d), blobKey(repo, d)} {
-			if e, _ := c.m.cache.get(k); e.Gone || c.m.upstreams.isOpen(repo, e) {
+		for _, k := range []cacheKey{record.DigestKey(repo, d), record.BlobKey(repo, d)} {
+			if e, _ := c.m.cache.Get(k); e.Gone || c.m.upstreams.isOpen(repo, e) {
 				continue
 			}
 

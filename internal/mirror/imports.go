@@ -29,7 +29,7 @@ func (s importBackend) referrers(ctx context.Context) (Page, error) {
 	}
 
 	s.m.metrics.staleResponses.Inc()
-	raw, err := s.m.hosted.LastKnownReferrersIndex(ctx, s.repo, s.ref.Digest, s.last)
+	raw, err := s.m.hosted.LastKnownReferrersIndex(ctx, s.Repo, s.Ref.Digest, s.Last)
 	return Page{Raw: raw, Filtered: true, Stale: true}, err
 }
 
@@ -37,8 +37,8 @@ func (s importBackend) referrers(ctx context.Context) (Page, error) {
 // always count as imported, so that clients do not wait for the upstream. If the catalog is unavailable, exists returns
 // false.
 func (s importBackend) exists(ctx context.Context) bool {
-	d := s.ref.Digest
-	switch s.kind {
+	d := s.Ref.Digest
+	switch s.Kind {
 	case tracker.StatBlob:
 		_, err := s.blobSize(ctx)
 		return err == nil
@@ -46,12 +46,12 @@ func (s importBackend) exists(ctx context.Context) bool {
 		if _, err := s.currentDigest(ctx); err == nil {
 			return true
 		}
-		if d = (oci.Image{Tag: s.ref.Tag}).TagSubject(); d.IsZero() {
+		if d = (oci.Image{Tag: s.Ref.Tag}).TagSubject(); d.IsZero() {
 			return false
 		}
 	}
 
-	_, err := s.m.hosted.ResolveManifest(ctx, s.repo, d)
+	_, err := s.m.hosted.ResolveManifest(ctx, s.Repo, d)
 	return err == nil
 }
 
@@ -70,10 +70,10 @@ func (m *Mirror) tagsWithImports(ctx context.Context, k cacheKey) (Page, error) 
 	}
 
 	n := maxImportedTags
-	if k.n > 0 {
-		n = min(n, k.n)
+	if k.N > 0 {
+		n = min(n, k.N)
 	}
-	tags, more, err := m.hosted.Tags(ctx, oci.ImportRepository(m.cfg.HostedPrefix, k.repo), n, k.last)
+	tags, more, err := m.hosted.Tags(ctx, oci.ImportRepository(m.cfg.HostedPrefix, k.Repo), n, k.Last)
 	if err != nil {
 		return Page{}, err
 	}
@@ -83,6 +83,6 @@ func (m *Mirror) tagsWithImports(ctx context.Context, k cacheKey) (Page, error) 
 		page.LinkHeader = "<?" +
 			url.Values{"n": {strconv.Itoa(n)}, "last": {tags[len(tags)-1]}}.Encode() + `>; rel="next"`
 	}
-	page.Raw, err = json.Marshal(map[string]any{"name": k.repo.Path, "tags": append([]string{}, tags...)})
+	page.Raw, err = json.Marshal(map[string]any{"name": k.Repo.Path, "tags": append([]string{}, tags...)})
 	return page, err
 }

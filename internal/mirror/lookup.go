@@ -10,6 +10,7 @@ import (
 
 	"github.com/pullonce/pullonce/internal/blobstore"
 	"github.com/pullonce/pullonce/internal/farm/timing"
+	"github.com/pullonce/pullonce/internal/mirror/record"
 	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/internal/support/lru"
 	"github.com/pullonce/pullonce/internal/support/recent"
@@ -17,9 +18,13 @@ import (
 	"github.com/pullonce/pullonce/transfer/tracker"
 )
 
+// These aliases shorten the names of the two types that most of this package handles.
+type (
+	cacheKey = record.Key
+	entry    = record.Entry
+)
+
 const (
-	// maxEntryTTL is how long a repository link is used before the upstream is queried again.
-	maxEntryTTL = time.Hour
 	// retryAfter is how long the last known entry is served before a failed refresh is retried.
 	retryAfter = 2 * time.Second
 	// renewalWait is how long a lookup waits for a repository link to be refreshed before returning the expired link.
@@ -44,7 +49,7 @@ type resolver struct {
 	store     *blobstore.Store
 	upstreams *Upstreams
 	owners    Owners
-	cache     *entryCache
+	cache     *record.Cache
 	served    *servedManifests
 	policy    Policy
 	hosted    Hosted
@@ -70,12 +75,12 @@ type resolver struct {
 func (n *resolver) lookUp(ctx context.Context, k cacheKey, r requestAuth) (entry, error) {
 	old, hasOld := n.readable(k, r)
 	credsMayHelp := r.credentials && !old.Private
-	inBackoff := time.Now().Before(old.retryAt) && !credsMayHelp
+	inBackoff := time.Now().Before(old.RetryAt) && !credsMayHelp
 	if hasOld && (n.isFresh(k, old) || inBackoff) {
 		return old, nil
 	}
 
-	defer n.extendForUpstream(ctx, k.repo)()
+	defer n.extendForUpstream(ctx, k.Repo)()
 	request, err := n.requests.join(ctx, "server "+k.String()+r.key(), func(ctx context.Context) (any, error) {
 		e, mayResolveDirectly, err := n.queryOwner(ctx, k, r)
 		if err != nil {
@@ -88,7 +93,7 @@ func (n *resolver) lookUp(ctx context.Context, k cacheKey, r requestAuth) (entry
 	}
 
 	wait := timing.StaleWait
-	if hasOld && k.isRepoLink() {
+	if hasOld && k.IsRepoLink() {
 		wait = renewalWait
 	} else {
 		defer request.leave()
@@ -110,11 +115,11 @@ func (n *resolver) lookUp(ctx context.Context, k cacheKey, r requestAuth) (entry
 // It applies only to blobs in public or shared manifests. It skips blobs owned by a server, because the server caches
 // the link during its own download.
 func (n *resolver) startLinkCheck(ctx context.Context, k cacheKey) {
-	d := k.ref.Digest
-	if !n.ring.isOpen() || n.failing.Has(k.repo.Upstream) {
+	d := k.Ref.Digest
+	if !n.ring.isOpen() || n.failing.Has(k.Repo.Upstream) {
 		return
 	}
-	if !n.served.isListedInOpenManifest(k.repo, d) || n.owners.IsOwnedByServer(d) {
+	if !n.served.isListedInOpenManifest(k.Repo, d) || n.owners.IsOwnedByServer(d) {
 		return
 	}
 
@@ -137,7 +142,7 @@ func (n *resolver) afterFailure(
 	// 429 and 5xx statuses, HTML pages, and rejections that do not invalidate the cache.
 	case isOutage(err), errors.Is(err, oci.ErrInconclusive):
 		last, ok := n.lastKnown(ctx, k, r)
-		if ok && k.kind == tracker.ResolveTag && mayResolveDirectly {
+		if ok && k.Kind == tracker.ResolveTag && mayResolveDirectly {
 			if e, ok := n.resolveDirectly(ctx, k, r); ok {
 				return e, nil
 			}
@@ -153,7 +158,7 @@ func (n *resolver) afterFailure(
 	// After a 412 or 451 for a manifest, older entries must not be served.
 	case isForbidden(k, err):
 	// After any other status, keep serving the manifest or blob if the farm still has it.
-	case k.isRepoLink():
+	case k.IsRepoLink():
 		if e, ok := n.stillReadable(ctx, k, r); ok {
 			return e, nil
 		}
@@ -174,7 +179,7 @@ func (n *resolver) resolveDirectly(ctx context.Context, k cacheKey, r requestAut
 	r.skipRejectionCache = true
 	for range maxDirectAttempts {
 		e, err := n.fetch(ctx, k, r)
-		if err == nil && n.permits(r, k.repo, e) {
+		if err == nil && n.permits(r, k.Repo, e) {
 			n.cacheEntry(ctx, k, e)
 			return e, true
 		}
@@ -195,12 +200,12 @@ func (n *resolver) cached(k cacheKey, r requestAuth) (entry, bool) {
 // readable returns the entry for k from this node's cache, regardless of age, if r permits it. If k is a blob, it also
 // persists the repository link, because links that are in use must survive a restart (P15).
 func (n *resolver) readable(k cacheKey, r requestAuth) (entry, bool) {
-	e, ok := n.cache.get(k)
-	if !ok || !n.permits(r, k.repo, e) {
+	e, ok := n.cache.Get(k)
+	if !ok || !n.permits(r, k.Repo, e) {
 		return entry{}, false
 	}
-	if k.kind == tracker.StatBlob {
-		n.cache.persistBlobLink(k)
+	if k.Kind == tracker.StatBlob {
+		n.cache.PersistBlobLink(k)
 	}
 	return n.withStoredBody(k, e)
 }
@@ -215,25 +220,25 @@ func (n *resolver) permits(r requestAuth, repo oci.Repository, e entry) bool {
 
 // isFresh reports whether the entry e for k can be served without revalidating it.
 func (n *resolver) isFresh(k cacheKey, e entry) bool {
-	lifetime := maxEntryTTL
-	if !k.isRepoLink() {
-		lifetime = min(lifetime, n.upstreams.config(k.repo).TagTTL)
+	lifetime := record.MaxTTL
+	if !k.IsRepoLink() {
+		lifetime = min(lifetime, n.upstreams.config(k.Repo).TagTTL)
 	}
 
 	switch {
 	case !e.Expired && time.Since(e.At) < lifetime:
 		return true
-	case !k.isRepoLink():
+	case !k.IsRepoLink():
 		return false
-	case k.kind == tracker.GetManifest: // the upstream may block a manifest at any time
+	case k.Kind == tracker.GetManifest: // the upstream may block a manifest at any time
 		return false
-	case n.served.isListedInOpenManifest(k.repo, k.ref.Digest):
+	case n.served.isListedInOpenManifest(k.Repo, k.Ref.Digest):
 		return true
 	case e.Private: // client permissions expire separately, so only shared links need revalidation
-		return !n.upstreams.isOpen(k.repo, e)
+		return !n.upstreams.isOpen(k.Repo, e)
 	}
 
-	_, err := n.store.Stat(k.ref.Digest) // see stillReadable
+	_, err := n.store.Stat(k.Ref.Digest) // see stillReadable
 	return err == nil
 }
 
@@ -247,8 +252,8 @@ func (n *resolver) queryOwner(
 		return entry{}, false, err
 	}
 
-	if k.kind == tracker.StatBlob && r.credentials {
-		r.likelyPrivate = n.served.isLikelyPrivate(k.repo, k.ref.Digest)
+	if k.Kind == tracker.StatBlob && r.credentials {
+		r.likelyPrivate = n.served.isLikelyPrivate(k.Repo, k.Ref.Digest)
 	}
 
 	var own entry
@@ -258,22 +263,22 @@ func (n *resolver) queryOwner(
 			return tracker.Response{}, errNoEgress
 		}
 		if errors.Is(a.Cause, oci.ErrUnreachable) {
-			if err := n.upstreams.probe(ctx, k.repo); err != nil {
+			if err := n.upstreams.probe(ctx, k.Repo); err != nil {
 				return tracker.Response{}, err
 			}
 		}
 
 		own, err = n.resolve(ctx, k, r)
 		mayResolveDirectly = isBareLimit(err) || ctx.Err() != nil
-		return own.forPeer(), err
+		return own.ForPeer(), err
 	}
 
-	q := k.query()
+	q := k.Query()
 	q.Anonymous = !r.credentials
 	q.LikelyPrivate = r.likelyPrivate
 	q.ListedIn = n.upstreams.listings.listedIn(k)
-	q.HedgeDelay = n.upstreams.Flow(k.repo).HedgeDelay
-	reply, err := n.owners.QueryOwner(ctx, k.ownerKey(), q, queryLocal)
+	q.HedgeDelay = n.upstreams.Flow(k.Repo).HedgeDelay
+	reply, err := n.owners.QueryOwner(ctx, k.OwnerKey(), q, queryLocal)
 	if err != nil {
 		return entry{}, mayResolveDirectly, err
 	}
@@ -281,9 +286,9 @@ func (n *resolver) queryOwner(
 		return own, false, nil
 	}
 
-	e := entryFromPeer(reply, time.Now())
+	e := record.FromPeer(reply, time.Now())
 	n.cacheEntry(ctx, k, e)
-	if !n.permits(r, k.repo, e) { // the repository is shared on the server but not on this node
+	if !n.permits(r, k.Repo, e) { // the repository is shared on the server but not on this node
 		return entry{}, false, oci.ErrUnauthorized
 	}
 	return e, false, nil
@@ -292,22 +297,22 @@ func (n *resolver) queryOwner(
 // cacheEntry caches e and stores any manifest in e.Body. For a tag, it also caches the manifest's repository link.
 // It returns e with its stamp.
 func (n *resolver) cacheEntry(ctx context.Context, k cacheKey, e entry) entry {
-	e = n.cache.set(k, e)
-	if k.isList() {
+	e = n.cache.Set(k, e)
+	if k.IsList() {
 		return e
 	}
 
 	if e.Body != nil {
-		n.storeManifest(k.repo, e.Digest, manifestTypeOf(e.Body), e.Body)
-		n.storeEmbedded(ctx, k.repo, e)
+		n.storeManifest(k.Repo, e.Digest, manifestTypeOf(e.Body), e.Body)
+		n.storeEmbedded(ctx, k.Repo, e)
 	}
 
-	if k.kind != tracker.ResolveTag || e.MediaType == "" {
+	if k.Kind != tracker.ResolveTag || e.MediaType == "" {
 		return e
 	}
-	manifest := digestKey(k.repo, e.Digest)
-	if n.upstreams.isOpen(k.repo, e) || !n.upstreams.wasOpen(manifest) { // a private tag's manifest may be public
-		n.cache.set(manifest, e)
+	manifest := record.DigestKey(k.Repo, e.Digest)
+	if n.upstreams.isOpen(k.Repo, e) || !n.upstreams.wasOpen(manifest) { // a private tag's manifest may be public
+		n.cache.Set(manifest, e)
 	}
 	return e
 }
@@ -316,15 +321,15 @@ func (n *resolver) cacheEntry(ctx context.Context, k cacheKey, e entry) entry {
 // be served during an outage (P15).
 func (n *resolver) lastKnown(ctx context.Context, k cacheKey, r requestAuth) (entry, bool) {
 	e, ok, poll := n.latestAndPoll(ctx, k, r)
-	if k.kind == tracker.ResolveTag {
+	if k.Kind == tracker.ResolveTag {
 		e, ok = n.afterPoll(ctx, k, r, e, ok, poll)
 	}
 
-	if ok && k.kind == tracker.GetManifest {
+	if ok && k.Kind == tracker.GetManifest {
 		e.Body, ok = n.findManifest(ctx, e.Digest, true)
 	}
-	if ok && k.kind == tracker.ResolveTag {
-		ok = !n.wasForbidden(ctx, digestKey(k.repo, e.Digest))
+	if ok && k.Kind == tracker.ResolveTag {
+		ok = !n.wasForbidden(ctx, record.DigestKey(k.Repo, e.Digest))
 	}
 	return e, ok
 }
@@ -332,17 +337,17 @@ func (n *resolver) lastKnown(ctx context.Context, k cacheKey, r requestAuth) (en
 // markStale marks e as stale after a refresh has failed with cause. It caches and returns the updated entry.
 func (n *resolver) markStale(ctx context.Context, k cacheKey, e entry, cause error) entry {
 	e.Expired = true
-	e.retryAt = time.Now().Add(retryAfter)
-	e.staleCause = cause
+	e.RetryAt = time.Now().Add(retryAfter)
+	e.StaleCause = cause
 	n.cacheEntry(ctx, k, e)
 
-	n.failing.Add(k.repo.Upstream)
-	if !k.isRepoLink() {
+	n.failing.Add(k.Repo.Upstream)
+	if !k.IsRepoLink() {
 		n.metrics.staleResponses.Inc()
 	}
-	if k.kind == tracker.ResolveTag {
-		n.log.Warn("serving the last known digest for a tag", slog.String("repository", k.repo.String()),
-			slog.String("tag", k.ref.Tag), slog.Any("error", cause))
+	if k.Kind == tracker.ResolveTag {
+		n.log.Warn("serving the last known digest for a tag", slog.String("repository", k.Repo.String()),
+			slog.String("tag", k.Ref.Tag), slog.Any("error", cause))
 	}
 
 	return e
@@ -351,25 +356,25 @@ func (n *resolver) markStale(ctx context.Context, k cacheKey, e entry, cause err
 // latest returns the newest entry for k from this node or any server. It returns false if there is no entry or r does
 // not permit it.
 func (n *resolver) latest(ctx context.Context, k cacheKey, r requestAuth) (entry, bool) {
-	e, ok := n.cache.latest(k, r, cachedOnServers(ctx, n.owners, k))
-	if ok && isFromWarm(k, e) { // the tag inherits its manifest's flags
-		if repoLink, ok := n.latest(ctx, digestKey(k.repo, e.Digest), r); ok {
+	e, ok := n.cache.Latest(k, r.credentials, cachedOnServers(ctx, n.owners, k))
+	if ok && record.IsFromWarm(k, e) { // the tag inherits its manifest's flags
+		if repoLink, ok := n.latest(ctx, record.DigestKey(k.Repo, e.Digest), r); ok {
 			e.Private = repoLink.Private
 			e.Shared = repoLink.Shared
 		}
 	}
-	return e, ok && n.permits(r, k.repo, e)
+	return e, ok && n.permits(r, k.Repo, e)
 }
 
 func cachedOnServers(ctx context.Context, owners Owners, k cacheKey) []entry {
 	sent := time.Now() // taken before the request, so that network delay cannot make an entry look newer
 	var entries []entry
-	for _, reply := range owners.QueryServers(ctx, k.query()) {
+	for _, reply := range owners.QueryServers(ctx, k.Query()) {
 		at := sent
 		if reply.Gone { // use the latest possible time, so that a deletion wins when in doubt
 			at = time.Now()
 		}
-		entries = append(entries, entryFromPeer(reply, at))
+		entries = append(entries, record.FromPeer(reply, at))
 	}
 	return entries
 }

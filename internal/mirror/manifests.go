@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/pullonce/pullonce/internal/blobstore"
+	"github.com/pullonce/pullonce/internal/mirror/record"
 	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/internal/upstream"
 	"github.com/pullonce/pullonce/transfer/tracker"
@@ -20,19 +21,19 @@ const maxPublicAge = time.Minute
 // fetchManifest returns a manifest's repository link and body. Upstreams rate-limit manifest downloads, so it reuses a
 // copy from the farm if possible (P1). It downloads the manifest anyway if the link needs verification.
 func (n *resolver) fetchManifest(ctx context.Context, k cacheKey, r requestAuth) (entry, error) {
-	raw, held := n.findManifest(ctx, k.ref.Digest, false)
+	raw, held := n.findManifest(ctx, k.Ref.Digest, false)
 	if held && n.needsVerification(ctx, k, entry{Private: true}) {
 		n.metrics.proofs.Inc()
 		held = false
 	}
 
-	repoLink, known := n.cache.get(k)
-	mayBeCopy := repoLink.Expired && !repoLink.isStale()
+	repoLink, known := n.cache.Get(k)
+	mayBeCopy := repoLink.Expired && !repoLink.IsStale()
 	if held && (!known || mayBeCopy) { // another server may have cached the link
 		repoLink, known = n.latest(ctx, k, r)
 	}
 
-	isFresh := known && n.permits(r, k.repo, repoLink) && n.isFresh(k, repoLink)
+	isFresh := known && n.permits(r, k.Repo, repoLink) && n.isFresh(k, repoLink)
 	if held && isFresh {
 		repoLink.Body = raw
 		return repoLink, nil
@@ -43,7 +44,7 @@ func (n *resolver) fetchManifest(ctx context.Context, k cacheKey, r requestAuth)
 	e, err := n.upstreams.tryIdentities(ctx, k, r, func(who identity, c *upstream.Client) (entry, error) {
 		if held {
 			e, err := headManifest(ctx, c, k)
-			e.Digest = k.ref.Digest
+			e.Digest = k.Ref.Digest
 			e.Body = raw
 			return e, err
 		}
@@ -53,7 +54,7 @@ func (n *resolver) fetchManifest(ctx context.Context, k cacheKey, r requestAuth)
 		}
 
 		farm := c.As(upstream.Farm())
-		if !who.anonymous || !farm.HasCredentials(k.repo.Path) {
+		if !who.anonymous || !farm.HasCredentials(k.Repo.Path) {
 			return n.getManifest(ctx, c, k)
 		}
 
@@ -83,13 +84,13 @@ func (n *resolver) fetchManifest(ctx context.Context, k cacheKey, r requestAuth)
 // headManifest resolves a tag or manifest digest at the upstream. The entry's Body is set only if resolving required a
 // GET request.
 func headManifest(ctx context.Context, c *upstream.Client, k cacheKey) (entry, error) {
-	d, raw, err := c.Resolve(ctx, k.repo.Path, k.ref.String(), acceptTypes(k.class))
+	d, raw, err := c.Resolve(ctx, k.Repo.Path, k.Ref.String(), record.AcceptTypes(k.Class))
 	return entry{Digest: d.Digest, MediaType: d.MediaType, Size: d.Size, Body: raw}, err
 }
 
 // getManifest downloads the manifest k. The upstream counts this as a pull, so it needs no report for a while.
 func (n *resolver) getManifest(ctx context.Context, c *upstream.Client, k cacheKey) (entry, error) {
-	mediaType, raw, d, err := c.Manifest(ctx, k.repo.Path, k.ref.String(), oci.ManifestTypes())
+	mediaType, raw, d, err := c.Manifest(ctx, k.Repo.Path, k.Ref.String(), oci.ManifestTypes())
 	if err == nil {
 		n.downloads.Set(k, struct{}{})
 	}
@@ -108,10 +109,10 @@ func (n *resolver) findManifest(ctx context.Context, d oci.Digest, everywhere bo
 // withStoredBody returns e with its Body loaded from disk, if k identifies a manifest by digest. The boolean result is
 // false if that manifest cannot be read. For any other kind of key, such as a tag, the result is e unchanged and true.
 func (n *resolver) withStoredBody(k cacheKey, e entry) (entry, bool) {
-	if k.kind != tracker.GetManifest {
+	if k.Kind != tracker.GetManifest {
 		return e, true
 	}
-	_, raw, err := n.store.Manifest(k.ref.Digest)
+	_, raw, err := n.store.Manifest(k.Ref.Digest)
 	e.Body = raw
 	return e, err == nil
 }

@@ -10,6 +10,7 @@ import (
 
 	"github.com/pullonce/pullonce/internal/blobstore"
 	"github.com/pullonce/pullonce/internal/farm/timing"
+	"github.com/pullonce/pullonce/internal/mirror/record"
 	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/internal/support/chans"
 	"github.com/pullonce/pullonce/internal/support/lru"
@@ -80,7 +81,7 @@ type Mirror struct {
 
 	names     *resolver
 	access    *accessControl
-	cache     *entryCache
+	cache     *record.Cache
 	served    *servedManifests
 	repoLinks RepoLinks
 	prefetch  *prefetcher

@@ -6,6 +6,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/pullonce/pullonce/internal/mirror/record"
 	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/internal/support/lru"
 	"github.com/pullonce/pullonce/internal/upstream"
@@ -26,13 +27,13 @@ func (u *Upstreams) requestAnonymously(
 	send func(*upstream.Client) (entry, error),
 ) (entry, error) {
 	switch {
-	case r.isUnrecorded, k.isRepoLink() && u.isKnownPublic(k):
+	case r.isUnrecorded, k.IsRepoLink() && u.isKnownPublic(k):
 		return send(c)
-	case !c.HasOldToken(k.repo.Path):
+	case !c.HasOldToken(k.Repo.Path):
 		return send(c.WithNewToken())
-	case k.isRepoLink() && u.isListedIn(ctx, k, r.listedIn):
+	case k.IsRepoLink() && u.isListedIn(ctx, k, r.listedIn):
 		return send(c)
-	case k.isRepoLink():
+	case k.IsRepoLink():
 		return send(c.WithNewToken())
 	}
 
@@ -45,15 +46,15 @@ func (u *Upstreams) requestAnonymously(
 	// If the confirmation fails or is slow, the last known digest must not be served instead (ADR 43). The entry is not
 	// invalidated in advance, because the entries of the tag's other client classes could then not follow it.
 	invalidate := sync.OnceFunc(func() {
-		if before, _ := u.cache.get(k); k.kind == tracker.ResolveTag && before.Digest != seen.Digest {
-			u.cache.set(k, goneEntry(tagMoved, sent))
+		if before, _ := u.cache.Get(k); k.Kind == tracker.ResolveTag && before.Digest != seen.Digest {
+			u.cache.Set(k, record.GoneEntry(record.TagMoved, sent))
 		}
 	})
 	grace := time.AfterFunc(movedTagGrace-time.Since(sent), invalidate)
 
 	// This node may merely lack the entry for a digest that a server has already recorded as public (P15).
 	e := seen
-	if k.kind != tracker.ResolveTag || !u.isPublicInFarm(ctx, digestKey(k.repo, seen.Digest)) {
+	if k.Kind != tracker.ResolveTag || !u.isPublicInFarm(ctx, record.DigestKey(k.Repo, seen.Digest)) {
 		e, err = send(c.WithNewToken())
 	}
 	if isLate := !grace.Stop(); isLate || err != nil {
@@ -64,16 +65,16 @@ func (u *Upstreams) requestAnonymously(
 
 // revealsNothing reports whether the response e for the tag or list k contains only what is already public.
 func (u *Upstreams) revealsNothing(k cacheKey, e entry) bool {
-	if k.kind == tracker.ResolveTag {
-		return u.isKnownPublic(digestKey(k.repo, e.Digest))
+	if k.Kind == tracker.ResolveTag {
+		return u.isKnownPublic(record.DigestKey(k.Repo, e.Digest))
 	}
-	if k.kind == tracker.ListReferrers {
+	if k.Kind == tracker.ListReferrers {
 		if index, err := oci.ParseManifest("", e.Body); err == nil && len(index.Manifests) == 0 {
 			return true
 		}
 	}
 
-	before, _ := u.cache.get(k)
+	before, _ := u.cache.Get(k)
 	return u.wasPublic(k) && bytes.Equal(before.Body, e.Body)
 }
 
@@ -89,7 +90,7 @@ func (u *Upstreams) isListedIn(ctx context.Context, k cacheKey, manifest oci.Dig
 	if manifest.IsZero() {
 		return false
 	}
-	u.learnListing(ctx, digestKey(k.repo, manifest))
+	u.learnListing(ctx, record.DigestKey(k.Repo, manifest))
 	return u.isKnownPublic(k)
 }
 
@@ -103,8 +104,8 @@ func (n *resolver) learnListing(ctx context.Context, k cacheKey) {
 
 		waiting, cancel := context.WithTimeout(ctx, catalogWait)
 		defer cancel()
-		if body, ok := n.findManifest(waiting, k.ref.Digest, true); ok {
-			n.upstreams.listings.record(k.repo, entry{Digest: k.ref.Digest, Body: body})
+		if body, ok := n.findManifest(waiting, k.Ref.Digest, true); ok {
+			n.upstreams.listings.record(k.Repo, entry{Digest: k.Ref.Digest, Body: body})
 		}
 		return struct{}{}, nil
 	})
@@ -154,7 +155,7 @@ func (l publicListings) listedIn(k cacheKey) oci.Digest {
 
 // record remembers the parts of the manifest in e.Body, unless e is private.
 func (l publicListings) record(repo oci.Repository, e entry) {
-	k := digestKey(repo, e.Digest)
+	k := record.DigestKey(repo, e.Digest)
 	if _, isRecorded := l.manifests.Get(k); isRecorded || e.Private {
 		return
 	}
@@ -165,10 +166,10 @@ func (l publicListings) record(repo oci.Repository, e entry) {
 	}
 
 	for _, blob := range manifest.Blobs() {
-		l.parts.Set(blobKey(repo, blob.Digest), e.Digest)
+		l.parts.Set(record.BlobKey(repo, blob.Digest), e.Digest)
 	}
 	for _, child := range manifest.Manifests {
-		l.parts.Set(digestKey(repo, child.Digest), e.Digest)
+		l.parts.Set(record.DigestKey(repo, child.Digest), e.Digest)
 	}
 	l.manifests.Set(k, struct{}{})
 }

@@ -43,9 +43,9 @@ func (a *accessControl) checkPermission(
 	ctx context.Context, caller auth.Caller, k cacheKey,
 ) (resolved oci.Digest, _ error) {
 	key := a.secret.KeyOf(caller.Authorization)
-	permission, fresh, _ := a.permissions.Get(key, k.repo)
+	permission, fresh, _ := a.permissions.Get(key, k.Repo)
 	if !fresh {
-		defer a.names.extendForUpstream(ctx, k.repo)()
+		defer a.names.extendForUpstream(ctx, k.Repo)()
 
 		waiting := ctx
 		if permission == auth.Granted {
@@ -70,7 +70,7 @@ func (a *accessControl) checkPermission(
 	}
 
 	if permission == auth.Unauthorized {
-		return resolved, a.unauthorized(ctx, caller, k.repo)
+		return resolved, a.unauthorized(ctx, caller, k.Repo)
 	}
 	return resolved, permission.Err()
 }
@@ -98,7 +98,7 @@ func (a *accessControl) requestPermission(
 	result, err := a.sendProbe(ctx, credential, k)
 	if isForbidden(k, err) && !a.names.isInconclusive(ctx, k, err) {
 		a.names.recordRejection(k, withCredentials, err)
-		a.permissions.Forget(key, k.repo) // otherwise a server's copy of k could be served during an outage
+		a.permissions.Forget(key, k.Repo) // otherwise a server's copy of k could be served during an outage
 	}
 
 	permission, err := permissionFrom(err)
@@ -106,15 +106,15 @@ func (a *accessControl) requestPermission(
 		return credentialCheck{}, err
 	}
 
-	cfg := a.upstreams.config(k.repo)
+	cfg := a.upstreams.config(k.Repo)
 	switch {
 	case permission == auth.Granted && result.Private:
-		a.permissions.Grant(key, k.repo, cfg.AuthTTL, cfg.AuthStaleTTL)
+		a.permissions.Grant(key, k.Repo, cfg.AuthTTL, cfg.AuthStaleTTL)
 	case permission == auth.Granted: // the grant applies only to k, so do not cache it
-	case permission == auth.NotFound, k.isList(): // the rejection may apply only to k
-		a.permissions.Forget(key, k.repo)
+	case permission == auth.NotFound, k.IsList(): // the rejection may apply only to k
+		a.permissions.Forget(key, k.Repo)
 	default:
-		a.permissions.Deny(key, k.repo, permission, min(denialTTL, cfg.AuthTTL, cfg.TagTTL))
+		a.permissions.Deny(key, k.Repo, permission, min(denialTTL, cfg.AuthTTL, cfg.TagTTL))
 	}
 
 	return credentialCheck{permission, result.Digest}, nil
@@ -125,7 +125,7 @@ func (a *accessControl) requestPermission(
 func (a *accessControl) sendProbe(
 	ctx context.Context, credential auth.Credential, k cacheKey,
 ) (tracker.Response, error) {
-	client, err := a.upstreams.client(k.repo)
+	client, err := a.upstreams.client(k.Repo)
 	if err != nil {
 		return tracker.Response{}, err
 	}
@@ -135,7 +135,7 @@ func (a *accessControl) sendProbe(
 		return probeCredential(ctx, client, k)
 	}
 
-	token, _, err := client.PullToken(ctx, k.repo.Path)
+	token, _, err := client.PullToken(ctx, k.Repo.Path)
 	switch {
 	case err == nil:
 	case !errors.Is(err, upstream.ErrNoPullToken):
@@ -150,11 +150,11 @@ func (a *accessControl) sendProbe(
 		return tracker.Response{}, err
 	}
 
-	q := k.query()
+	q := k.Query()
 	q.Token = string(token)
 	q.CheckToken = true
 	q.HedgeDelay = client.HedgeDelay()
-	return a.names.owners.QueryOwner(ctx, k.ownerKey(), q,
+	return a.names.owners.QueryOwner(ctx, k.OwnerKey(), q,
 		func(ctx context.Context, _ search.Attempt) (tracker.Response, error) {
 			return probeCredential(ctx, client, k)
 		})
@@ -168,24 +168,24 @@ func probeCredential(ctx context.Context, c *upstream.Client, k cacheKey) (track
 	if err != nil {
 		return tracker.Response{}, err
 	}
-	if k.kind == tracker.StatBlob {
+	if k.Kind == tracker.StatBlob {
 		_, err := probe(ctx, c.As(upstream.Anonymous()), k)
 		return tracker.Response{Private: oci.IsRejection(err)}, nil
 	}
-	return tracker.Response{Digest: d, Private: !k.isList()}, nil
+	return tracker.Response{Digest: d, Private: !k.IsList()}, nil
 }
 
 // probe checks whether c may read k. If k is a tag or manifest, it also returns the digest. It uses only requests that
 // do not count against upstream pull limits.
 func probe(ctx context.Context, c *upstream.Client, k cacheKey) (_ oci.Digest, err error) {
 	var manifest entry
-	switch k.kind {
+	switch k.Kind {
 	case tracker.StatBlob:
-		_, err = c.StatBlob(ctx, k.repo.Path, k.ref.Digest)
+		_, err = c.StatBlob(ctx, k.Repo.Path, k.Ref.Digest)
 	case tracker.ListTags:
-		_, _, err = c.Tags(ctx, k.repo.Path, 1, "")
+		_, _, err = c.Tags(ctx, k.Repo.Path, 1, "")
 	case tracker.ListReferrers:
-		_, _, err = c.Referrers(ctx, k.repo.Path, k.ref.Digest, k.last)
+		_, _, err = c.Referrers(ctx, k.Repo.Path, k.Ref.Digest, k.Last)
 	default:
 		manifest, err = headManifest(ctx, c, k)
 	}

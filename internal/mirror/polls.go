@@ -9,6 +9,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/pullonce/pullonce/internal/mirror/record"
 	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/transfer/tracker"
 )
@@ -20,18 +21,19 @@ import (
 // pollKey returns the key of the latest poll of the tag k. It has the form of a repository link, so that servers
 // replicate it but never list it as an image.
 func pollKey(k cacheKey) cacheKey {
-	name := oci.Image{Repository: k.repo, Tag: k.ref.Tag}.String()
-	return blobKey(oci.Repository{Upstream: "pullonce.invalid", Path: "polls"}, oci.FromBytes(oci.SHA256, []byte(name)))
+	name := oci.Image{Repository: k.Repo, Tag: k.Ref.Tag}.String()
+	polls := oci.Repository{Upstream: "pullonce.invalid", Path: "polls"}
+	return record.BlobKey(polls, oci.FromBytes(oci.SHA256, []byte(name)))
 }
 
 // latestAndPoll is like latest, but also returns the newest poll of k on this node or any server. The poll is zero if
 // there is none. Both queries run concurrently, so that an unresponsive server delays the caller only once.
 func (n *resolver) latestAndPoll(ctx context.Context, k cacheKey, r requestAuth) (e entry, ok bool, poll entry) {
 	var query sync.WaitGroup
-	if k.kind == tracker.ResolveTag {
+	if k.Kind == tracker.ResolveTag {
 		query.Go(func() {
-			own, _ := n.cache.get(pollKey(k))
-			poll = slices.MaxFunc(append(cachedOnServers(ctx, n.owners, pollKey(k)), own), entry.compare)
+			own, _ := n.cache.Get(pollKey(k))
+			poll = slices.MaxFunc(append(cachedOnServers(ctx, n.owners, pollKey(k)), own), entry.Compare)
 		})
 	}
 
@@ -55,9 +57,9 @@ func (n *resolver) recordPoll(ctx context.Context, k cacheKey, found oci.Descrip
 	switch {
 	case err == nil:
 		poll.Private = isRejection(anonymousErr)
-		poll.Shared = poll.Private && n.upstreams.isShared(k.repo)
+		poll.Shared = poll.Private && n.upstreams.isShared(k.Repo)
 	case isRejection(err):
-		poll = goneEntry(rejectedAnonymous, poll.At)
+		poll = record.GoneEntry(record.RejectedAnonymous, poll.At)
 	default:
 		return
 	}
@@ -67,29 +69,29 @@ func (n *resolver) recordPoll(ctx context.Context, k cacheKey, found oci.Descrip
 		poll.Private, poll.Shared = before.Private, before.Shared // the poll did not show whether the tag is public
 	}
 
-	entries := append(slices.Collect(maps.Values(n.cache.classes(k.repo, k.ref.Tag))), newest)
+	entries := append(slices.Collect(maps.Values(n.cache.Classes(k.Repo, k.Ref.Tag))), newest)
 	contradicts := func(e entry) bool {
-		wasOpen := n.upstreams.isOpen(k.repo, e) && !n.upstreams.isOpen(k.repo, poll)
+		wasOpen := n.upstreams.isOpen(k.Repo, e) && !n.upstreams.isOpen(k.Repo, poll)
 		differs := !e.Gone && (e.Digest != poll.Digest || wasOpen) // recheckDenials handles rejections
-		return (differs || e.isFromPin()) && e.compare(before) > 0
+		return (differs || e.IsFromPin()) && e.Compare(before) > 0
 	}
-	if poll.agreesWith(before) && !slices.ContainsFunc(entries, contradicts) {
+	if poll.AgreesWith(before) && !slices.ContainsFunc(entries, contradicts) {
 		return
 	}
-	if !n.permits(withoutCredentials, k.repo, poll) && n.isInconclusive(ctx, k, cmp.Or(err, anonymousErr)) {
+	if !n.permits(withoutCredentials, k.Repo, poll) && n.isInconclusive(ctx, k, cmp.Or(err, anonymousErr)) {
 		return
 	}
 
 	// Outrank only what the farm already knows. With the current time, a fast clock would also override later pulls.
 	// Leave room for the stamp of a poll that a pin has voided; see Images.NotePin.
-	if d, since := n.policy.KeptDigest(k.repo, k.ref.Tag); !d.IsZero() {
+	if d, since := n.policy.KeptDigest(k.Repo, k.Ref.Tag); !d.IsZero() {
 		poll.Stamp = since.UnixNano()
 	}
 	for _, e := range append(entries, before) {
 		poll.Stamp = max(poll.Stamp, e.Stamp)
 	}
 	poll.Stamp += 2
-	n.cache.replace(pollKey(k), poll)
+	n.cache.Replace(pollKey(k), poll)
 }
 
 // afterPoll returns the entry that the tag k resolves to in an outage. e is the tag's latest entry, and ok reports
@@ -98,31 +100,31 @@ func (n *resolver) afterPoll(
 	ctx context.Context, k cacheKey, r requestAuth, e entry, ok bool, poll entry,
 ) (entry, bool) {
 	// The plan provides a keep rule's digest if no server responds, or if the leader runs an earlier release.
-	d, since := n.policy.KeptDigest(k.repo, k.ref.Tag)
-	if !poll.Gone && d != poll.Digest && since.After(poll.stampTime()) {
+	d, since := n.policy.KeptDigest(k.Repo, k.Ref.Tag)
+	if !poll.Gone && d != poll.Digest && since.After(poll.StampTime()) {
 		poll = entry{Digest: d, At: since, Stamp: since.UnixNano()}
 	}
 
-	isSource := isFromWarm(k, e) && e.Digest == poll.Digest
+	isSource := record.IsFromWarm(k, e) && e.Digest == poll.Digest
 	// Anonymous rejections never replace a private entry, so they may be more recent than the poll.
-	isPrivate := !ok && e.Private && !e.Gone && !isFromWarm(k, e)
+	isPrivate := !ok && e.Private && !e.Gone && !record.IsFromWarm(k, e)
 	switch {
-	case poll.Stamp == 0, poll.compare(e) <= 0 && !isSource:
+	case poll.Stamp == 0, poll.Compare(e) <= 0 && !isSource:
 		return e, ok
-	case poll.isAnonymousRejection():
-		return e, ok && !n.upstreams.isOpen(k.repo, e)
-	case !n.permits(r, k.repo, poll), isPrivate:
+	case poll.IsAnonymousRejection():
+		return e, ok && !n.upstreams.isOpen(k.Repo, e)
+	case !n.permits(r, k.Repo, poll), isPrivate:
 		return e, false
 	case ok && e.Digest == poll.Digest:
 		return e, true
 	}
 
-	polled, mayRead := n.latest(ctx, digestKey(k.repo, poll.Digest), r)
-	if mediaType := cmp.Or(poll.MediaType, polled.MediaType); mediaType != "" && !k.accepts(mediaType) {
+	polled, mayRead := n.latest(ctx, record.DigestKey(k.Repo, poll.Digest), r)
+	if mediaType := cmp.Or(poll.MediaType, polled.MediaType); mediaType != "" && !k.Accepts(mediaType) {
 		return e, ok // the upstream may have another manifest for this client class
 	}
 
-	if poll.Private && n.upstreams.isOpen(k.repo, polled) {
+	if poll.Private && n.upstreams.isOpen(k.Repo, polled) {
 		polled.Private, polled.Shared = true, poll.Shared
 	}
 	polled.At = poll.At
@@ -139,27 +141,27 @@ func (c Images) NotePin(image oci.Image) {
 	}
 
 	cache := c.m.cache
-	all := manifestKey(image.Repository, oci.Reference{Tag: image.Tag}, nil)
-	classes := cache.classes(image.Repository, image.Tag)
-	classes[all], _ = cache.get(all)
+	all := record.ManifestKey(image.Repository, oci.Reference{Tag: image.Tag}, nil)
+	classes := cache.Classes(image.Repository, image.Tag)
+	classes[all], _ = cache.Get(all)
 	for k, e := range classes {
 		switch {
 		case e.Digest == image.Digest:
 			e.Expired = true
-			cache.set(k, e)
+			cache.Set(k, e)
 		case c.m.cfg.Server: // a rejection wins a tie, so the mark outranks e but not a later poll
-			mark := goneEntry(tagMoved, time.Now())
+			mark := record.GoneEntry(record.TagMoved, time.Now())
 			mark.Digest = image.Digest
 			mark.Stamp = max(e.Stamp, 1)
-			cache.replace(k, mark)
+			cache.Replace(k, mark)
 		default:
-			cache.remove(k)
+			cache.Remove(k)
 		}
 	}
 
-	if poll, ok := cache.get(pollKey(all)); ok && !poll.Gone && poll.Digest != image.Digest {
-		void := goneEntry(tagMoved, poll.At)
+	if poll, ok := cache.Get(pollKey(all)); ok && !poll.Gone && poll.Digest != image.Digest {
+		void := record.GoneEntry(record.TagMoved, poll.At)
 		void.Stamp = poll.Stamp + 1
-		cache.replace(pollKey(all), void)
+		cache.Replace(pollKey(all), void)
 	}
 }

@@ -8,6 +8,7 @@ import (
 
 	"github.com/pullonce/pullonce/internal/blobstore"
 	"github.com/pullonce/pullonce/internal/farm/timing"
+	"github.com/pullonce/pullonce/internal/mirror/record"
 	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/internal/support/lru"
 	"github.com/pullonce/pullonce/internal/support/recent"
@@ -145,7 +146,7 @@ func (p *prefetcher) fetch(ctx context.Context, requested transfer.BlobRequest, 
 	want.Size = layer.Size
 	want.Prefetch = true
 	want.LikelyPrivate = p.served.isLikelyPrivate(want.Repository, want.Digest)
-	want.ListedIn = p.names.upstreams.listings.listedIn(blobKey(want.Repository, want.Digest))
+	want.ListedIn = p.names.upstreams.listings.listedIn(record.BlobKey(want.Repository, want.Digest))
 	if err := p.fetchLayer(ctx, want); err != nil {
 		p.log.Debug("cannot prefetch a layer", slog.String("digest", layer.Digest.String()), slog.Any("error", err))
 	}
@@ -168,7 +169,7 @@ func (p *prefetcher) fetchLayer(ctx context.Context, layer transfer.BlobRequest)
 	// The lookup records whether the layer is private. Without that record, another upstream could expose the stored
 	// layer by claiming to have it (P6; see isWeakClaim).
 	if !layer.Anonymous && !p.cfg.IsHosted(layer.Repository) {
-		if _, err := p.names.lookUp(ctx, blobKey(layer.Repository, layer.Digest), withCredentials); err != nil {
+		if _, err := p.names.lookUp(ctx, record.BlobKey(layer.Repository, layer.Digest), withCredentials); err != nil {
 			return err
 		}
 	}

@@ -5,6 +5,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/pullonce/pullonce/internal/mirror/record"
 	"github.com/pullonce/pullonce/internal/support/recent"
 	"github.com/pullonce/pullonce/transfer"
 )
@@ -33,7 +34,7 @@ func (p *prefetcher) startSmall(ctx context.Context, requested transfer.BlobRequ
 			continue
 		}
 
-		k := blobKey(requested.Repository, layer.Digest)
+		k := record.BlobKey(requested.Repository, layer.Digest)
 		if !p.small.reserve(k, layer.Size) {
 			continue
 		}
@@ -67,7 +68,7 @@ func (b *smallBudget) reserve(k cacheKey, sizeBytes int64) bool {
 
 	total := sizeBytes
 	for other, size := range b.running {
-		if other.repo.Upstream == k.repo.Upstream {
+		if other.Repo.Upstream == k.Repo.Upstream {
 			total += size
 		}
 	}

@@ -9,6 +9,7 @@ import (
 
 	"github.com/pullonce/pullonce/internal/auth"
 	"github.com/pullonce/pullonce/internal/farm/timing"
+	"github.com/pullonce/pullonce/internal/mirror/record"
 	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/internal/upstream"
 	"github.com/pullonce/pullonce/transfer"
@@ -47,11 +48,11 @@ func (m *Mirror) Allow(ctx context.Context, r auth.Request) error {
 	switch {
 	case target.Manifest != (oci.Reference{}):
 		ref := m.followPin(ctx, repo, target.Manifest)
-		return m.backendFor(ctx, manifestKey(repo, ref, target.Accept)).allow(ctx, r.Caller)
+		return m.backendFor(ctx, record.ManifestKey(repo, ref, target.Accept)).allow(ctx, r.Caller)
 	case target.Blob.IsZero(), m.served.isListedInOpenManifest(repo, target.Blob):
 		return nil
 	}
-	return m.backendFor(ctx, blobKey(repo, target.Blob)).allow(ctx, r.Caller)
+	return m.backendFor(ctx, record.BlobKey(repo, target.Blob)).allow(ctx, r.Caller)
 }
 
 // KnownPublic reports whether this host's clients have pulled only public content from repo since the node started. It
@@ -73,7 +74,7 @@ func (m *Mirror) Manifest(
 	}
 
 	pinned := m.followPin(ctx, repo, ref)
-	src := m.backendFor(ctx, manifestKey(repo, pinned, accept))
+	src := m.backendFor(ctx, record.ManifestKey(repo, pinned, accept))
 	out, err := src.manifest(ctx, headOnly)
 	m.reportFailure(ctx, src.repository(), pinned.Digest, err)
 
@@ -96,7 +97,7 @@ func (m *Mirror) Blob(ctx context.Context, repo oci.Repository, d oci.Digest, ra
 	}
 
 	start := time.Now()
-	src := m.backendFor(ctx, blobKey(repo, d))
+	src := m.backendFor(ctx, record.BlobKey(repo, d))
 	layer := transfer.BlobRequest{Repository: src.repository(), Digest: d, Anonymous: m.access.isAnonymous(ctx, repo)}
 	if !ranged {
 		m.prefetch.onRequest(ctx, layer)
@@ -248,7 +249,7 @@ func (m *Mirror) StatBlob(ctx context.Context, repo oci.Repository, d oci.Digest
 	if err := m.CheckBlocked(repo, d); err != nil {
 		return 0, err
 	}
-	return m.backendFor(ctx, blobKey(repo, d)).statBlob(ctx)
+	return m.backendFor(ctx, record.BlobKey(repo, d)).statBlob(ctx)
 }
 
 // A Page is a page of tags, or the index of all referrers, as returned by the upstream.
@@ -262,7 +263,7 @@ type Page struct {
 // Tags returns up to n tags of repo for the caller in ctx, starting after last, in the upstream's order. If n is 0, the
 // upstream chooses the page size.
 func (m *Mirror) Tags(ctx context.Context, repo oci.Repository, n int, last string) (Page, error) {
-	k := cacheKey{kind: tracker.ListTags, repo: repo, n: n, last: last}
+	k := cacheKey{Kind: tracker.ListTags, Repo: repo, N: n, Last: last}
 	if m.policy.HasImports(ctx, repo, false) {
 		return m.tagsWithImports(ctx, k)
 	}
@@ -273,7 +274,7 @@ func (m *Mirror) Tags(ctx context.Context, repo oci.Repository, n int, last stri
 // artifactType filters the result if the upstream supports filtering. During an outage, Referrers returns an empty,
 // stale list if the farm has none cached.
 func (m *Mirror) Referrers(ctx context.Context, repo oci.Repository, d oci.Digest, artifactType string) (Page, error) {
-	return m.backendFor(ctx, referrersKey(repo, d, artifactType)).referrers(ctx)
+	return m.backendFor(ctx, record.ReferrersKey(repo, d, artifactType)).referrers(ctx)
 }
 
 // noReferrers returns an empty referrers list for use when the real list is unavailable, because Docker 29 fails the
@@ -286,5 +287,5 @@ func (m *Mirror) noReferrers() Page {
 
 func (m *Mirror) list(ctx context.Context, k cacheKey) (Page, error) {
 	e, err := m.access.authorized(ctx, k)
-	return Page{Raw: e.Body, LinkHeader: e.NextPage, Filtered: e.Filtered, Stale: e.isStale()}, err
+	return Page{Raw: e.Body, LinkHeader: e.NextPage, Filtered: e.Filtered, Stale: e.IsStale()}, err
 }

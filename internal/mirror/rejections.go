@@ -6,6 +6,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/pullonce/pullonce/internal/mirror/record"
 	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/internal/upstream"
 	"github.com/pullonce/pullonce/transfer/tracker"
@@ -37,7 +38,7 @@ func isMissing(err error) bool {
 // isForbidden reports whether err indicates that the upstream's policy forbids the tag or manifest k.
 func isForbidden(k cacheKey, err error) bool {
 	status, ok := errors.AsType[*oci.StatusError](err)
-	isManifest := k.kind == tracker.ResolveTag || k.kind == tracker.GetManifest
+	isManifest := k.Kind == tracker.ResolveTag || k.Kind == tracker.GetManifest
 	return ok && status.IsPolicy() && isManifest
 }
 
@@ -54,10 +55,10 @@ func (n *resolver) stillReadable(ctx context.Context, k cacheKey, r requestAuth)
 		return entry{}, false
 	}
 
-	if k.kind == tracker.GetManifest {
-		e.Body, ok = n.findManifest(ctx, k.ref.Digest, true)
+	if k.Kind == tracker.GetManifest {
+		e.Body, ok = n.findManifest(ctx, k.Ref.Digest, true)
 	} else {
-		ok = n.owners.IsHeld(ctx, k.ref.Digest)
+		ok = n.owners.IsHeld(ctx, k.Ref.Digest)
 	}
 	if !ok {
 		return entry{}, false
@@ -66,7 +67,7 @@ func (n *resolver) stillReadable(ctx context.Context, k cacheKey, r requestAuth)
 	if !e.Private {
 		e.At = time.Now()
 		e.Expired = false
-		e.retryAt = time.Time{}
+		e.RetryAt = time.Time{}
 	}
 	n.cacheEntry(ctx, k, e)
 	return e, true
@@ -76,7 +77,7 @@ func (n *resolver) stillReadable(ctx context.Context, k cacheKey, r requestAuth)
 func (n *resolver) isInconclusive(ctx context.Context, k cacheKey, err error) bool {
 	switch {
 	case isForbidden(k, err):
-		return k.isRepoLink() && n.policy.IsPinned(k.repo, k.ref.Digest)
+		return k.IsRepoLink() && n.policy.IsPinned(k.Repo, k.Ref.Digest)
 	case isMissing(err):
 		return n.isKept(k)
 	case isDenial(err) && n.deniesFarm(ctx, k, err):
@@ -84,12 +85,12 @@ func (n *resolver) isInconclusive(ctx context.Context, k cacheKey, err error) bo
 	}
 
 	// Docker 29 fails the pull if the referrers request fails, so tolerate errors for withdrawn manifests.
-	return k.kind == tracker.ListReferrers && n.isWithdrawn(ctx, digestKey(k.repo, k.ref.Digest))
+	return k.Kind == tracker.ListReferrers && n.isWithdrawn(ctx, record.DigestKey(k.Repo, k.Ref.Digest))
 }
 
 // isKept reports whether k belongs to an image that the farm retains even if the upstream deletes it.
 func (n *resolver) isKept(k cacheKey) bool {
-	return k.isRepoLink() && n.policy.Keeps(k.repo, k.ref.Digest)
+	return k.IsRepoLink() && n.policy.Keeps(k.Repo, k.Ref.Digest)
 }
 
 // deniesFarm reports whether the upstream's rejection applies to the whole farm rather than only to k. This is the case
@@ -102,13 +103,13 @@ func (n *resolver) deniesFarm(ctx context.Context, k cacheKey, rejectErr error) 
 	if !wasOpen {
 		return false
 	}
-	if errors.Is(rejectErr, upstream.ErrFarmCredentials) && k.kind != tracker.ResolveTag {
+	if errors.Is(rejectErr, upstream.ErrFarmCredentials) && k.Kind != tracker.ResolveTag {
 		return true
 	}
 
 	// DeniesAll relies on an anonymous request, which always fails on a Docker Hub proxy that requires authentication.
 	// Call it only if anonymous access is known to work.
-	client := n.upstreams.clients[k.repo.Upstream]
+	client := n.upstreams.clients[k.Repo.Upstream]
 	isOpenToAll := !last.Private || client.IsDockerHub()
 	return isOpenToAll && client.DeniesAll(ctx)
 }
@@ -125,11 +126,11 @@ func (n *resolver) isWithdrawn(ctx context.Context, manifest cacheKey) bool {
 
 // lastOpen returns the newest entry for k on this node or any server, if it is public or shared.
 func (n *resolver) lastOpen(ctx context.Context, k cacheKey) (entry, bool) {
-	own, known := n.cache.get(k)
-	if own.isFromPin() {
-		return n.lastOpen(ctx, digestKey(k.repo, own.Digest))
+	own, known := n.cache.Get(k)
+	if own.IsFromPin() {
+		return n.lastOpen(ctx, record.DigestKey(k.Repo, own.Digest))
 	}
-	if known && !own.Removed && !isFromWarm(k, own) && !n.permits(withoutCredentials, k.repo, own) {
+	if known && !own.Removed && !record.IsFromWarm(k, own) && !n.permits(withoutCredentials, k.Repo, own) {
 		return entry{}, false
 	}
 	return n.latest(ctx, k, withoutCredentials)
@@ -137,7 +138,7 @@ func (n *resolver) lastOpen(ctx context.Context, k cacheKey) (entry, bool) {
 
 // wasForbidden reports whether the upstream's last response for a manifest was 412 or 451. See recordRejection.
 func (n *resolver) wasForbidden(ctx context.Context, manifest cacheKey) bool {
-	e, _ := n.cache.latest(manifest, withCredentials, cachedOnServers(ctx, n.owners, manifest))
+	e, _ := n.cache.Latest(manifest, true, cachedOnServers(ctx, n.owners, manifest))
 	return e.Gone
 }
 
@@ -145,15 +146,15 @@ func (n *resolver) wasForbidden(ctx context.Context, manifest cacheKey) bool {
 // was "not found". This response remains valid during an outage, because Podman and CRI-O fail a pull if the request
 // for its signature returns any other error (P15).
 func (n *resolver) wasUnsigned(ctx context.Context, k cacheKey, r requestAuth) bool {
-	subject := oci.Image{Tag: k.ref.Tag}.TagSubject()
-	if r.credentials || !oci.IsSignatureTag(k.ref.Tag) {
+	subject := oci.Image{Tag: k.Ref.Tag}.TagSubject()
+	if r.credentials || !oci.IsSignatureTag(k.Ref.Tag) {
 		return false
 	}
 
 	if last, _ := n.latest(ctx, k, r); !last.Missing {
 		return false
 	}
-	_, wasOpen := n.lastOpen(ctx, digestKey(k.repo, subject))
+	_, wasOpen := n.lastOpen(ctx, record.DigestKey(k.Repo, subject))
 	return wasOpen
 }
 
@@ -161,39 +162,39 @@ func (n *resolver) wasUnsigned(ctx context.Context, k cacheKey, r requestAuth) b
 // prevents the previous entry from being served during a later outage.
 func (n *resolver) recordRejection(k cacheKey, r requestAuth, err error) {
 	now := time.Now()
-	before, known := n.cache.get(k)
+	before, known := n.cache.Get(k)
 	known = known && !before.Removed
-	rejected := goneEntry(rejectedAnonymous, now)
-	rejected.Missing = k.kind == tracker.ResolveTag && isMissing(err)
+	rejected := record.GoneEntry(record.RejectedAnonymous, now)
+	rejected.Missing = k.Kind == tracker.ResolveTag && isMissing(err)
 
 	switch {
 	case isForbidden(k, err): // applies to all credentials and client classes
-		gone := goneEntry(forbidden, now)
-		n.cache.set(k, gone)
-		n.cache.set(manifestKey(k.repo, k.ref, nil), gone)
-		if !before.Digest.IsZero() && !n.policy.IsPinned(k.repo, before.Digest) {
-			n.cache.set(digestKey(k.repo, before.Digest), gone)
+		gone := record.GoneEntry(record.Forbidden, now)
+		n.cache.Set(k, gone)
+		n.cache.Set(record.ManifestKey(k.Repo, k.Ref, nil), gone)
+		if !before.Digest.IsZero() && !n.policy.IsPinned(k.Repo, before.Digest) {
+			n.cache.Set(record.DigestKey(k.Repo, before.Digest), gone)
 		}
 	case !oci.IsRejection(err):
-	case errors.Is(err, oci.ErrDenied) && n.upstreams.clients[k.repo.Upstream].IsBanned():
+	case errors.Is(err, oci.ErrDenied) && n.upstreams.clients[k.Repo.Upstream].IsBanned():
 	case r.credentials:
 		// Do not record a deletion for a remote query. It uses the requesting node's pull token, which may have
 		// expired, and some upstreams return "not found" for an expired token.
-		if known && isMissing(err) && !r.remote && !k.isRepoLink() {
-			n.cache.set(k, goneEntry(missingWithCredentials, now))
+		if known && isMissing(err) && !r.remote && !k.IsRepoLink() {
+			n.cache.Set(k, record.GoneEntry(record.MissingWithCredentials, now))
 		}
-	case known && k.isRepoLink() && !before.Private: // keep the link, as a holder may be rebooting; see stillReadable
-	case known && before.isFromPin(): // keep the digest, but outrank earlier polls
+	case known && k.IsRepoLink() && !before.Private: // keep the link, as a holder may be rebooting; see stillReadable
+	case known && before.IsFromPin(): // keep the digest, but outrank earlier polls
 		before.Stamp = max(before.Stamp, now.UnixNano())
-		n.cache.replace(k, before)
-	case known && isFromWarm(k, before):
-		n.cache.set(k, n.afterWarmedRejection(k, before, rejected))
+		n.cache.Replace(k, before)
+	case known && record.IsFromWarm(k, before):
+		n.cache.Set(k, n.afterWarmedRejection(k, before, rejected))
 	case known:
-		if n.upstreams.isOpen(k.repo, before) { // anonymous lookups of private content always fail
-			n.cache.set(k, rejected)
+		if n.upstreams.isOpen(k.Repo, before) { // anonymous lookups of private content always fail
+			n.cache.Set(k, rejected)
 		}
-	case k.kind == tracker.ResolveTag: // override older entries on other servers
-		n.cache.set(k, rejected)
+	case k.Kind == tracker.ResolveTag: // override older entries on other servers
+		n.cache.Set(k, rejected)
 	}
 }
 
@@ -201,15 +202,15 @@ func (n *resolver) recordRejection(k cacheKey, r requestAuth, err error) {
 // warmed tag has its manifest's visibility. If the manifest is private, clients with credentials may still need the
 // tag, so it becomes an ordinary private entry, which stays private even if the manifest becomes public.
 func (n *resolver) afterWarmedRejection(k cacheKey, warmed, rejected entry) entry {
-	manifest, _ := n.cache.get(digestKey(k.repo, warmed.Digest))
-	if manifest.MediaType == "" || n.upstreams.isOpen(k.repo, manifest) {
+	manifest, _ := n.cache.Get(record.DigestKey(k.Repo, warmed.Digest))
+	if manifest.MediaType == "" || n.upstreams.isOpen(k.Repo, manifest) {
 		return rejected
 	}
 
 	private := warmed
 	private.MediaType = manifest.MediaType
 	private.Size = manifest.Size
-	return n.cache.stampAfter(private, warmed)
+	return n.cache.StampAfter(private, warmed)
 }
 
 // recheckDenials resolves the tag k again for each client class whose entry would deny anonymous clients in the next
@@ -218,16 +219,16 @@ func (n *resolver) afterWarmedRejection(k cacheKey, warmed, rejected entry) entr
 // It skips classes that do not accept the manifest's type, which the upstream may reject every time. It also skips a
 // private entry for another digest, because the pin and rollback commands need the digest that hosts last pulled.
 func (n *resolver) recheckDenials(ctx context.Context, k cacheKey, current oci.Descriptor) {
-	classes := n.cache.classes(k.repo, k.ref.Tag)
+	classes := n.cache.Classes(k.Repo, k.Ref.Tag)
 	classes[k], _ = n.latest(ctx, k, withoutCredentials)
-	if classes[k].isGoneWithCredentials() { // a HEAD request may succeed although policy forbids the download
+	if classes[k].IsGoneWithCredentials() { // a HEAD request may succeed although policy forbids the download
 		return
 	}
 
 	for class, e := range classes {
-		wasPrivate := e.Digest == current.Digest && !n.upstreams.isOpen(k.repo, e) && !isFromWarm(class, e)
-		isDenied := e.isAnonymousRejection() || wasPrivate
-		if isDenied && (class == k || class.accepts(current.MediaType)) {
+		wasPrivate := e.Digest == current.Digest && !n.upstreams.isOpen(k.Repo, e) && !record.IsFromWarm(class, e)
+		isDenied := e.IsAnonymousRejection() || wasPrivate
+		if isDenied && (class == k || class.Accepts(current.MediaType)) {
 			_, _ = n.lookUp(ctx, class, withoutCredentials) // a failure leaves the entry in place
 		}
 	}
@@ -242,12 +243,12 @@ func (n *resolver) recheckOpenTag(ctx context.Context, k cacheKey) {
 		var known []entry
 		for _, key := range []cacheKey{k, pollKey(k)} {
 			known = append(known, cachedOnServers(ctx, n.owners, key)...)
-			if own, ok := n.cache.getForOutage(key); ok {
+			if own, ok := n.cache.GetForOutage(key); ok {
 				known = append(known, own)
 			}
 		}
 
-		mayBeOpen := func(e entry) bool { return n.permits(withoutCredentials, k.repo, e) || isFromWarm(k, e) }
+		mayBeOpen := func(e entry) bool { return n.permits(withoutCredentials, k.Repo, e) || record.IsFromWarm(k, e) }
 		if slices.ContainsFunc(known, mayBeOpen) {
 			_, _ = n.lookUp(ctx, k, withoutCredentials) // records a rejection
 		}

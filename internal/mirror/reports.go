@@ -70,15 +70,15 @@ func (p *pullReports) isEnabled(repo oci.Repository) bool { return p.turns[repo.
 // is public or shared. If too many reports are in progress, start leaves the report to a later pull.
 func (p *pullReports) start(ctx context.Context, k cacheKey, isOpen bool) {
 	key := reportKey{k, isOpen}
-	if !p.isEnabled(k.repo) || p.started.Has(key) || p.names.policy.CheckBlocked(k.repo, k.ref.Digest) != nil {
+	if !p.isEnabled(k.Repo) || p.started.Has(key) || p.names.policy.CheckBlocked(k.Repo, k.Ref.Digest) != nil {
 		return
 	}
 
 	p.work.start(ctx, k.String(), func(ctx context.Context) {
 		p.started.Add(key)
 		if err := p.report(ctx, k, isOpen); err != nil {
-			p.names.log.Debug("cannot report a pull to the upstream", slog.String("repository", k.repo.String()),
-				slog.String("digest", k.ref.Digest.String()), slog.Any("error", err))
+			p.names.log.Debug("cannot report a pull to the upstream", slog.String("repository", k.Repo.String()),
+				slog.String("digest", k.Ref.Digest.String()), slog.Any("error", err))
 		}
 	})
 }
@@ -86,12 +86,12 @@ func (p *pullReports) start(ctx context.Context, k cacheKey, isOpen bool) {
 // report asks the repository's server to send a report. If the manifest is private and the upstream issues no pull
 // tokens, this node sends the report itself, because passwords never leave a node (P6).
 func (p *pullReports) report(ctx context.Context, k cacheKey, isOpen bool) error {
-	q := k.query()
+	q := k.Query()
 	q.Background = true
 	q.Anonymous = isOpen // the access check did not use the caller's credentials, so they may be invalid
 
 	if !isOpen {
-		token, err := p.pullToken(ctx, k.repo)
+		token, err := p.pullToken(ctx, k.Repo)
 		if errors.Is(err, upstream.ErrNoPullToken) && p.names.hasEgress {
 			return p.send(ctx, k, withCredentials)
 		}
@@ -104,7 +104,7 @@ func (p *pullReports) report(ctx context.Context, k cacheKey, isOpen bool) error
 	if err := p.names.ring.await(ctx); err != nil {
 		return err
 	}
-	_, err := p.names.owners.QueryOwner(ctx, k.ownerKey(), q,
+	_, err := p.names.owners.QueryOwner(ctx, k.OwnerKey(), q,
 		func(ctx context.Context, _ search.Attempt) (tracker.Response, error) {
 			if !p.names.cfg.Server { // otherwise, every agent would send a report
 				return tracker.Response{}, oci.FarmError("no server is responding")
@@ -132,7 +132,7 @@ func (p *pullReports) pullToken(ctx context.Context, repo oci.Repository) (upstr
 // send downloads the manifest k and discards it. If this node has recently downloaded the manifest or failed to report
 // it, send only returns that result. Repeating the error makes all nodes fail over to the same server.
 func (p *pullReports) send(ctx context.Context, k cacheKey, r requestAuth) error {
-	if !p.isEnabled(k.repo) {
+	if !p.isEnabled(k.Repo) {
 		return nil
 	}
 	key := reportKey{k, !r.credentials}
@@ -140,7 +140,7 @@ func (p *pullReports) send(ctx context.Context, k cacheKey, r requestAuth) error
 		return err
 	}
 
-	turn := p.turns[k.repo.Upstream]
+	turn := p.turns[k.Repo.Upstream]
 	select {
 	case turn <- struct{}{}:
 		defer func() { <-turn }()

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"time"
 
+	"github.com/pullonce/pullonce/internal/mirror/record"
 	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/internal/upstream"
 	"github.com/pullonce/pullonce/transfer/tracker"
@@ -14,25 +15,25 @@ import (
 //
 // Any cached entry may be returned, even if it is private. The requesting node must authorize its own clients.
 func (m *Mirror) Document(ctx context.Context, q tracker.Query) (tracker.Response, error) {
-	k, err := keyOf(q)
+	k, err := record.KeyOf(q)
 	if err != nil {
 		return tracker.Response{}, err
 	}
 
 	if q.CachedOnly {
-		e, ok := m.cache.getForOutage(k)
+		e, ok := m.cache.GetForOutage(k)
 		if !ok {
 			return tracker.Response{}, fmt.Errorf("the cache has no entry for %q in repository %s: %w",
-				k.ref, k.repo, oci.ErrNotFound)
+				k.Ref, k.Repo, oci.ErrNotFound)
 		}
-		return e.forPeer(), nil
+		return e.ForPeer(), nil
 	}
 
-	if m.cfg.IsHosted(k.repo) {
+	if m.cfg.IsHosted(k.Repo) {
 		return m.findHostedManifest(ctx, k)
 	}
 
-	client, err := m.upstreams.client(k.repo)
+	client, err := m.upstreams.client(k.Repo)
 	if err != nil {
 		// Nodes list different upstreams while an operator adds one. The caller would take oci.ErrNameUnknown for the
 		// registry's response, instead of trying another node.
@@ -42,12 +43,12 @@ func (m *Mirror) Document(ctx context.Context, q tracker.Query) (tracker.Respons
 		return probeCredential(ctx, client.As(upstream.ClientIdentity(bearer(q.Token))), k)
 	}
 
-	if q.Background && k.kind == tracker.StatBlob {
+	if q.Background && k.Kind == tracker.StatBlob {
 		return m.skipped.resolve(ctx, k, q.ListedIn)
 	}
 
 	r := authOf(q)
-	if q.Background && k.kind == tracker.GetManifest {
+	if q.Background && k.Kind == tracker.GetManifest {
 		return tracker.Response{}, m.reports.send(ctx, k, r)
 	}
 
@@ -62,15 +63,15 @@ func (m *Mirror) Document(ctx context.Context, q tracker.Query) (tracker.Respons
 		return tracker.Response{}, err
 	}
 
-	if k.kind == tracker.GetManifest { // nodes of the previous release do not send Query.ListedIn
-		m.upstreams.listings.record(k.repo, e)
+	if k.Kind == tracker.GetManifest { // nodes of the previous release do not send Query.ListedIn
+		m.upstreams.listings.record(k.Repo, e)
 	}
-	if k.kind == tracker.StatBlob {
+	if k.Kind == tracker.StatBlob {
 		if info, err := m.store.Stat(e.Digest); err == nil {
 			e.Size = info.Size // the upstream's size may be incorrect or missing
 		}
 	}
-	return e.forPeer(), nil
+	return e.ForPeer(), nil
 }
 
 // resolve returns the entry for k from this node's cache or from the upstream. It never returns a stale entry.
@@ -148,7 +149,7 @@ func (n *resolver) awaitInFlight(ctx context.Context, k cacheKey) (done func()) 
 
 // fetch queries the upstream for k with the credentials that r permits, and returns the new entry.
 func (n *resolver) fetch(ctx context.Context, k cacheKey, r requestAuth) (entry, error) {
-	if k.kind == tracker.GetManifest {
+	if k.Kind == tracker.GetManifest {
 		return n.fetchManifest(ctx, k, r)
 	}
 	e, err := n.queryUpstream(ctx, k, r)
@@ -161,19 +162,19 @@ func (n *resolver) fetch(ctx context.Context, k cacheKey, r requestAuth) (entry,
 // queryUpstream queries the upstream for a tag, blob or list. The response may still need verification.
 func (n *resolver) queryUpstream(ctx context.Context, k cacheKey, r requestAuth) (entry, error) {
 	return n.upstreams.tryIdentities(ctx, k, r, func(_ identity, c *upstream.Client) (e entry, err error) {
-		switch k.kind {
+		switch k.Kind {
 		case tracker.ResolveTag:
 			e, err = headManifest(ctx, c, k)
 			if e.Body != nil {
-				n.downloads.Set(digestKey(k.repo, e.Digest), struct{}{})
+				n.downloads.Set(record.DigestKey(k.Repo, e.Digest), struct{}{})
 			}
 		case tracker.StatBlob:
-			e.Digest = k.ref.Digest
-			e.Size, err = c.StatBlob(ctx, k.repo.Path, k.ref.Digest)
+			e.Digest = k.Ref.Digest
+			e.Size, err = c.StatBlob(ctx, k.Repo.Path, k.Ref.Digest)
 		case tracker.ListTags:
-			e.Body, e.NextPage, err = c.Tags(ctx, k.repo.Path, k.n, k.last)
+			e.Body, e.NextPage, err = c.Tags(ctx, k.Repo.Path, k.N, k.Last)
 		default:
-			e.Body, e.Filtered, err = c.Referrers(ctx, k.repo.Path, k.ref.Digest, k.last)
+			e.Body, e.Filtered, err = c.Referrers(ctx, k.Repo.Path, k.Ref.Digest, k.Last)
 		}
 		return e, err
 	})

@@ -7,6 +7,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/pullonce/pullonce/internal/mirror/record"
 	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/internal/support/lru"
 	"github.com/pullonce/pullonce/internal/support/recent"
@@ -116,7 +117,7 @@ func (s *skippedLayers) recordBlob(ctx context.Context, repo oci.Repository, d o
 			continue
 		}
 
-		if k := digestKey(repo, image.digest); image.open && !s.linked.Has(k) {
+		if k := record.DigestKey(repo, image.digest); image.open && !s.linked.Has(k) {
 			s.linked.Add(k)
 			s.work.start(ctx, "link "+k.String(), func(ctx context.Context) { s.linkImage(ctx, repo, image) })
 		}
@@ -144,7 +145,7 @@ func (s *skippedLayers) linkImage(ctx context.Context, repo oci.Repository, imag
 	}
 
 	for _, blob := range image.listed {
-		k := blobKey(repo, blob.Digest)
+		k := record.BlobKey(repo, blob.Digest)
 		if _, isLinked := s.names.readable(k, withoutCredentials); isLinked || blob.External {
 			continue
 		}
@@ -161,12 +162,12 @@ func (s *skippedLayers) linkImage(ctx context.Context, repo oci.Repository, imag
 
 // queryOwner gets the repository link k from the server that owns it, and caches it.
 func (s *skippedLayers) queryOwner(ctx context.Context, k cacheKey) error {
-	q := k.query()
+	q := k.Query()
 	q.Anonymous = true
 	q.Background = true
 	q.ListedIn = s.names.upstreams.listings.listedIn(k)
 
-	reply, err := s.names.owners.QueryOwner(ctx, k.ownerKey(), q,
+	reply, err := s.names.owners.QueryOwner(ctx, k.OwnerKey(), q,
 		func(ctx context.Context, _ search.Attempt) (tracker.Response, error) {
 			if !s.names.cfg.Server { // fail on an agent, whose cache would not help other nodes
 				return tracker.Response{}, oci.FarmError("no server is responding")
@@ -175,7 +176,7 @@ func (s *skippedLayers) queryOwner(ctx context.Context, k cacheKey) error {
 		})
 
 	if err == nil && reply.IsRemote && !reply.Digest.IsZero() {
-		s.names.cacheEntry(ctx, k, entryFromPeer(reply, time.Now()))
+		s.names.cacheEntry(ctx, k, record.FromPeer(reply, time.Now()))
 	}
 	return err
 }
@@ -186,7 +187,7 @@ func (s *skippedLayers) resolve(ctx context.Context, k cacheKey, listedIn oci.Di
 	r := requestAuth{skipRejectionCache: true, listedIn: listedIn}
 	return share(ctx, s.names.requests, "skipped "+k.String(), func(ctx context.Context) (tracker.Response, error) {
 		if e, ok := s.names.readable(k, withoutCredentials); ok {
-			return e.forPeer(), nil
+			return e.ForPeer(), nil
 		}
 		if err, wasTried := s.unlinked.Get(k); wasTried {
 			return tracker.Response{}, err
@@ -201,7 +202,7 @@ func (s *skippedLayers) resolve(ctx context.Context, k cacheKey, listedIn oci.Di
 			return tracker.Response{}, err
 		}
 
-		return s.names.cacheEntry(ctx, k, e).forPeer(), nil
+		return s.names.cacheEntry(ctx, k, e).ForPeer(), nil
 	})
 }
 

@@ -9,6 +9,7 @@ import (
 	"github.com/pullonce/pullonce/internal/farm/timing"
 
 	"github.com/pullonce/pullonce/internal/auth"
+	"github.com/pullonce/pullonce/internal/mirror/record"
 	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/internal/upstream"
 	"github.com/pullonce/pullonce/transfer"
@@ -21,7 +22,7 @@ type upstreamBackend struct{ target }
 func (s upstreamBackend) allow(ctx context.Context, caller auth.Caller) error {
 	e, err := s.m.access.authorize(ctx, caller, s.cacheKey)
 	if err != nil {
-		s.m.reportFailure(ctx, s.repo, s.ref.Digest, err)
+		s.m.reportFailure(ctx, s.Repo, s.Ref.Digest, err)
 		return err
 	}
 	request := requestOf(ctx)
@@ -36,14 +37,14 @@ func (s upstreamBackend) manifest(ctx context.Context, headOnly bool) (Manifest,
 		return Manifest{}, err
 	}
 
-	byTag := s.ref.Tag != ""
-	out := Manifest{MediaType: e.MediaType, Digest: e.Digest, Size: e.Size, Stale: byTag && e.isStale()}
+	byTag := s.Ref.Tag != ""
+	out := Manifest{MediaType: e.MediaType, Digest: e.Digest, Size: e.Size, Stale: byTag && e.IsStale()}
 	if headOnly && e.MediaType != "" {
 		return out, nil
 	}
 
-	open := s.m.upstreams.isOpen(s.repo, e)
-	isStale := e.isStale()
+	open := s.m.upstreams.isOpen(s.Repo, e)
+	isStale := e.IsStale()
 	if byTag {
 		if e, err = s.manifestOfTag(ctx, e); err != nil {
 			return Manifest{}, err
@@ -54,13 +55,13 @@ func (s upstreamBackend) manifest(ctx context.Context, headOnly bool) (Manifest,
 	out.Raw = e.Body
 	out.Size = int64(len(e.Body))
 	if !headOnly {
-		s.m.served.record(s.repo, out, open)
-		s.m.upstreams.listings.record(s.repo, e)
+		s.m.served.record(s.Repo, out, open)
+		s.m.upstreams.listings.record(s.Repo, e)
 	}
 	if !headOnly && !isStale {
 		// A permission, even an expired one, indicates that the repository has become private since e was cached.
-		isStillOpen := open && !s.m.access.hasPermission(auth.CallerOf(ctx), s.repo)
-		s.m.reports.start(ctx, digestKey(s.repo, out.Digest), isStillOpen)
+		isStillOpen := open && !s.m.access.hasPermission(auth.CallerOf(ctx), s.Repo)
+		s.m.reports.start(ctx, record.DigestKey(s.Repo, out.Digest), isStillOpen)
 	}
 	return out, nil
 }
@@ -68,11 +69,11 @@ func (s upstreamBackend) manifest(ctx context.Context, headOnly bool) (Manifest,
 // manifestOfTag returns the manifest that a tag's entry points to. A client that may read the tag may also read that
 // manifest.
 func (s upstreamBackend) manifestOfTag(ctx context.Context, tag entry) (entry, error) {
-	k := digestKey(s.repo, tag.Digest)
+	k := record.DigestKey(s.Repo, tag.Digest)
 	if e, ok := s.m.names.withStoredBody(k, tag); ok && e.MediaType != "" {
 		return e, nil
 	}
-	if !s.m.upstreams.isOpen(s.repo, tag) {
+	if !s.m.upstreams.isOpen(s.Repo, tag) {
 		return s.m.names.lookUp(ctx, k, withCredentials)
 	}
 
@@ -102,8 +103,8 @@ func (s upstreamBackend) checkLink(ctx context.Context) (entry, error) {
 
 func (s upstreamBackend) openBlob(ctx context.Context, ranged bool) (Blob, error) {
 	m := s.m
-	repo := s.repo
-	d := s.ref.Digest
+	repo := s.Repo
+	d := s.Ref.Digest
 	want := s.want(m.served.sizeOf(repo, d))
 	want.Anonymous = m.access.isAnonymous(ctx, repo)
 	want.LikelyPrivate = m.served.isLikelyPrivate(repo, d)
@@ -191,11 +192,11 @@ func (s upstreamBackend) statBlob(ctx context.Context) (int64, error) {
 // checkSize returns a blob's size in bytes. announced is the size that the upstream reported, or -1. If the upstream
 // and the manifest disagree, or neither gives a size, checkSize downloads the blob to measure it.
 func (s upstreamBackend) checkSize(ctx context.Context, announced int64) (int64, error) {
-	if info, err := s.m.store.Stat(s.ref.Digest); err == nil {
+	if info, err := s.m.store.Stat(s.Ref.Digest); err == nil {
 		return info.Size, nil
 	}
 
-	inManifest := s.m.served.sizeOf(s.repo, s.ref.Digest)
+	inManifest := s.m.served.sizeOf(s.Repo, s.Ref.Digest)
 	switch {
 	case inManifest == announced:
 		return announced, nil
@@ -206,7 +207,7 @@ func (s upstreamBackend) checkSize(ctx context.Context, announced int64) (int64,
 	}
 
 	want := s.want(inManifest)
-	want.Anonymous = s.m.access.isAnonymous(ctx, s.repo)
+	want.Anonymous = s.m.access.isAnonymous(ctx, s.Repo)
 	h, err := s.m.joinSwarm(ctx, want)
 	if err != nil {
 		return 0, err
@@ -229,7 +230,7 @@ func (s upstreamBackend) referrers(ctx context.Context) (Page, error) {
 	}
 
 	// Before returning an empty list, check that the client may read the subject manifest (P6).
-	if _, err := s.m.access.authorized(ctx, digestKey(s.repo, s.ref.Digest)); err != nil {
+	if _, err := s.m.access.authorized(ctx, record.DigestKey(s.Repo, s.Ref.Digest)); err != nil {
 		return Page{}, err
 	}
 	return s.m.noReferrers(), nil
@@ -238,7 +239,7 @@ func (s upstreamBackend) referrers(ctx context.Context) (Page, error) {
 // The remaining methods implement imageBackend.
 
 func (s upstreamBackend) isPublic(ctx context.Context) bool {
-	if _, err := s.m.upstreams.client(s.repo); err != nil {
+	if _, err := s.m.upstreams.client(s.Repo); err != nil {
 		return false
 	}
 	_, err := s.m.names.lookUp(ctx, s.cacheKey, withoutCredentials)
@@ -246,28 +247,28 @@ func (s upstreamBackend) isPublic(ctx context.Context) bool {
 }
 
 func (s upstreamBackend) currentDigest(ctx context.Context) (oci.Digest, error) {
-	client, err := s.m.upstreams.client(s.repo)
+	client, err := s.m.upstreams.client(s.Repo)
 	if err != nil {
 		return oci.Digest{}, err
 	}
 
-	d, _, anonymousErr := client.As(upstream.Anonymous()).Resolve(ctx, s.repo.Path, s.ref.Tag, oci.ManifestTypes())
+	d, _, anonymousErr := client.As(upstream.Anonymous()).Resolve(ctx, s.Repo.Path, s.Ref.Tag, oci.ManifestTypes())
 	err = anonymousErr
 	isOpen := err == nil
-	if err != nil && client.HasCredentials(s.repo.Path) {
-		d, _, err = client.As(upstream.Farm()).Resolve(ctx, s.repo.Path, s.ref.Tag, oci.ManifestTypes())
-		isOpen = err == nil && s.m.upstreams.isShared(s.repo)
+	if err != nil && client.HasCredentials(s.Repo.Path) {
+		d, _, err = client.As(upstream.Farm()).Resolve(ctx, s.Repo.Path, s.Ref.Tag, oci.ManifestTypes())
+		isOpen = err == nil && s.m.upstreams.isShared(s.Repo)
 	}
 
 	s.m.names.recordPoll(ctx, s.cacheKey, d, anonymousErr, err)
 	if isOpen {
 		s.m.names.recheckDenials(ctx, s.cacheKey, d)
 	}
-	return d.Digest, explainDenial(s.repo, upstream.TrimRequest(err))
+	return d.Digest, explainDenial(s.Repo, upstream.TrimRequest(err))
 }
 
 func (s upstreamBackend) allowFarm(ctx context.Context) error {
-	client, err := s.m.upstreams.client(s.repo)
+	client, err := s.m.upstreams.client(s.Repo)
 	if err != nil {
 		return err
 	}
@@ -278,18 +279,18 @@ func (s upstreamBackend) allowFarm(ctx context.Context) error {
 	}
 
 	mayBePrivate := credentialMayHelp(err) || isOutage(err)
-	if !mayBePrivate || !client.HasCredentials(s.repo.Path) {
-		return explainDenial(s.repo, err)
+	if !mayBePrivate || !client.HasCredentials(s.Repo.Path) {
+		return explainDenial(s.Repo, err)
 	}
 
 	// Check the farm's credentials, but tolerate an outage, because the image may still be cached in the farm.
 	_, err = probe(ctx, client.As(upstream.Farm()), s.cacheKey)
 	isKept := isMissing(err) && s.m.names.isKept(s.cacheKey)
 	if err != nil && !isOutage(err) && !isKept {
-		return explainDenial(s.repo, err)
+		return explainDenial(s.Repo, err)
 	}
 
-	s.m.upstreams.credentials.warmed.Set(s.repo, struct{}{})
+	s.m.upstreams.credentials.warmed.Set(s.Repo, struct{}{})
 	return nil
 }
 
@@ -306,7 +307,7 @@ func (s upstreamBackend) allowPeer(ctx context.Context) error {
 // credentials would make that link private while the image's other parts stay public, and an anonymous pull would fail
 // halfway.
 func (s upstreamBackend) lookUpForFarm(ctx context.Context) (entry, error) {
-	_, isKnown := s.m.cache.get(s.cacheKey)
+	_, isKnown := s.m.cache.Get(s.cacheKey)
 	isListed := !isKnown && !s.m.upstreams.listings.listedIn(s.cacheKey).IsZero()
 	if s.m.upstreams.wasPublic(s.cacheKey) || isListed {
 		if e, err := s.m.names.lookUp(ctx, s.cacheKey, withoutCredentials); err == nil {
@@ -319,13 +320,13 @@ func (s upstreamBackend) lookUpForFarm(ctx context.Context) (entry, error) {
 func (s upstreamBackend) readManifest(ctx context.Context) (Manifest, error) {
 	e, err := s.lookUpForFarm(ctx)
 	if err == nil {
-		s.m.upstreams.listings.record(s.repo, e)
+		s.m.upstreams.listings.record(s.Repo, e)
 	}
 	return Manifest{MediaType: e.MediaType, Raw: e.Body}, err
 }
 
 func (s upstreamBackend) blobSize(ctx context.Context) (int64, error) {
-	if info, err := s.m.store.Stat(s.ref.Digest); err == nil {
+	if info, err := s.m.store.Stat(s.Ref.Digest); err == nil {
 		return info.Size, nil
 	}
 	repoLink, err := s.lookUpForFarm(ctx)

@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/pullonce/pullonce/internal/blobstore"
+	"github.com/pullonce/pullonce/internal/mirror/record"
 	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/internal/support/lru"
 	"github.com/pullonce/pullonce/internal/upstream"
@@ -26,7 +27,9 @@ type Upstreams struct {
 	cfg               Config
 	clients           map[string]*upstream.Client
 	unmirrored        *lru.Cache[string, struct{}]
-	cache             *entryCache
+	cache             *record.Cache
+	store             *blobstore.Store
+	log               *slog.Logger
 	listings          publicListings
 	credentials       *ClientCredentials
 	rejections        *lru.Cache[oci.Repository, rejection]
@@ -42,7 +45,9 @@ func OpenUpstreams(cfg Config, store *blobstore.Store, log *slog.Logger) (*Upstr
 	u := &Upstreams{
 		cfg:          cfg,
 		clients:      make(map[string]*upstream.Client),
-		cache:        newEntryCache(cfg, store, log),
+		cache:        record.NewCache(record.Config{Server: cfg.Server, IsHosted: cfg.IsHosted}, store, log),
+		store:        store,
+		log:          log,
 		listings:     newPublicListings(),
 		rejections:   lru.New[oci.Repository, rejection](maxRepositories, 0),
 		rejectedKeys: lru.New[cacheKey, time.Time](maxRepositories, rejectionTTL),
@@ -151,7 +156,7 @@ func (u *Upstreams) Blob(
 	ctx context.Context, r ingest.Access, d oci.Digest, part ingest.Range,
 ) (ingest.Body, error) {
 	var s *upstream.Stream
-	k := blobKey(r.Repository, d)
+	k := record.BlobKey(r.Repository, d)
 	allowed := requestAuth{
 		credentials:   !r.Anonymous,
 		remote:        r.Node != "",
@@ -198,10 +203,10 @@ func (u *Upstreams) confirmRepoLink(ctx context.Context, k cacheKey, repoLink en
 	if !u.cfg.Server || u.needsVerification(ctx, k, repoLink) {
 		return
 	}
-	if known, _ := u.cache.get(k); known.Size > 0 { // some upstreams report a wrong size for range requests
+	if known, _ := u.cache.Get(k); known.Size > 0 { // some upstreams report a wrong size for range requests
 		repoLink.Size = known.Size
 	}
-	u.cache.set(k, repoLink)
+	u.cache.Set(k, repoLink)
 }
 
 // Flow implements ingest.Upstream.

@@ -5,6 +5,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/pullonce/pullonce/internal/mirror/record"
 	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/internal/upstream"
 	"github.com/pullonce/pullonce/transfer/tracker"
@@ -29,13 +30,13 @@ const (
 // returns 200 for every request could expose a private layer (P6).
 func (n *resolver) needsVerification(ctx context.Context, k cacheKey, e entry) bool {
 	exposesNothing := func(known entry) bool {
-		return n.upstreams.isOpen(k.repo, known) || !n.upstreams.isOpen(k.repo, e)
+		return n.upstreams.isOpen(k.Repo, known) || !n.upstreams.isOpen(k.Repo, e)
 	}
 
-	if known, ok := n.cache.get(k); ok && !known.Gone && exposesNothing(known) {
+	if known, ok := n.cache.Get(k); ok && !known.Gone && exposesNothing(known) {
 		return false
 	}
-	mayExposeHosted := n.isHostedContent(ctx, k.ref.Digest) && !n.matchesImport(ctx, k, e)
+	mayExposeHosted := n.isHostedContent(ctx, k.Ref.Digest) && !n.matchesImport(ctx, k, e)
 	if !mayExposeHosted && !n.isWeakClaim(ctx, k, e) {
 		return false
 	}
@@ -47,25 +48,25 @@ func (n *resolver) needsVerification(ctx context.Context, k cacheKey, e entry) b
 // matchesImport reports whether the response e has the size of a large blob that was imported into k's repository. Any
 // client can already read that blob there, and downloading it would defeat the purpose of the import.
 func (n *resolver) matchesImport(ctx context.Context, k cacheKey, e entry) bool {
-	if k.kind != tracker.StatBlob || e.Size < minDistinctiveSize || !n.policy.HasImports(ctx, k.repo, false) {
+	if k.Kind != tracker.StatBlob || e.Size < minDistinctiveSize || !n.policy.HasImports(ctx, k.Repo, false) {
 		return false
 	}
 
 	waiting, cancel := context.WithTimeout(ctx, catalogWait)
 	defer cancel()
-	size, err := n.hosted.ResolveBlob(waiting, oci.ImportRepository(n.cfg.HostedPrefix, k.repo), k.ref.Digest)
+	size, err := n.hosted.ResolveBlob(waiting, oci.ImportRepository(n.cfg.HostedPrefix, k.Repo), k.Ref.Digest)
 	return err == nil && size == e.Size
 }
 
 // isWeakClaim reports whether the response e is insufficient evidence that the upstream has the blob k. This is the
 // case if the blob is private in any repository and e.Size is wrong or below minDistinctiveSize.
 func (n *resolver) isWeakClaim(ctx context.Context, k cacheKey, e entry) bool {
-	if k.kind != tracker.StatBlob {
+	if k.Kind != tracker.StatBlob {
 		return false
 	}
 	waiting, cancel := context.WithTimeout(ctx, catalogWait)
 	defer cancel()
-	private, isPrivate := n.latest(waiting, privateBlobKey(k.ref.Digest), withCredentials)
+	private, isPrivate := n.latest(waiting, record.PrivateBlobKey(k.Ref.Digest), withCredentials)
 	return isPrivate && (e.Size < minDistinctiveSize || e.Size != private.Size)
 }
 
@@ -99,13 +100,13 @@ func (n *resolver) isHostedContent(ctx context.Context, d oci.Digest) bool {
 // verify confirms the upstream's response e by downloading the content and comparing digests. It returns nil if the
 // digests match or no verification is needed.
 func (n *resolver) verify(ctx context.Context, k cacheKey, r requestAuth, e entry) error {
-	if k.isList() {
+	if k.IsList() {
 		return nil
 	}
 
 	repoLink := k
-	if k.kind == tracker.ResolveTag {
-		repoLink = digestKey(k.repo, e.Digest)
+	if k.Kind == tracker.ResolveTag {
+		repoLink = record.DigestKey(k.Repo, e.Digest)
 	}
 	if !n.needsVerification(ctx, repoLink, e) {
 		return nil
@@ -115,10 +116,10 @@ func (n *resolver) verify(ctx context.Context, k cacheKey, r requestAuth, e entr
 		n.metrics.proofs.Inc()
 		verified, err := n.upstreams.tryIdentities(ctx, repoLink, r,
 			func(_ identity, c *upstream.Client) (entry, error) {
-				if repoLink.kind == tracker.GetManifest {
+				if repoLink.Kind == tracker.GetManifest {
 					return n.getManifest(ctx, c, repoLink)
 				}
-				size, err := c.MeasureBlob(ctx, repoLink.repo.Path, e.Digest, e.Size)
+				size, err := c.MeasureBlob(ctx, repoLink.Repo.Path, e.Digest, e.Size)
 				return entry{Digest: e.Digest, Size: size}, err
 			})
 		if err == nil {

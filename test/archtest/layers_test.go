@@ -29,7 +29,7 @@ var layers = [][]string{
 		"transfer/tracker", "internal/upstream", "internal/catalog", "internal/farm/gossip",
 		"internal/farm/trust", "internal/farm/drain", "internal/faststart/unpack", "transfer/codec",
 	},
-	{"transfer/exchange"},
+	{"transfer/exchange", "internal/mirror/record"},
 	{"transfer/ingest"},
 	{"transfer", "internal/hosted/replicas", "internal/hosted/relay", "internal/admin/hosts"},
 	{"internal/mirror", "internal/hosted"},

@@ -1,4 +1,4 @@
-package mirror
+package record
 
 import (
 	"cmp"
@@ -8,9 +8,9 @@ import (
 // maxRelayDelay is how much younger a response can appear after a server has relayed it.
 const maxRelayDelay = time.Second
 
-// compare orders entries from oldest to newest by their stamps (ADR 46), or by age if either has no stamp. A rejection
+// Compare orders entries from oldest to newest by their stamps (ADR 46), or by age if either has no stamp. A rejection
 // wins a tie between stamps, because failing a pull is safer than serving withdrawn content.
-func (e entry) compare(other entry) int {
+func (e Entry) Compare(other Entry) int {
 	switch {
 	case e.Stamp == 0 || other.Stamp == 0:
 	case e.Stamp != other.Stamp:
@@ -25,39 +25,39 @@ func (e entry) compare(other entry) int {
 
 // outdates reports whether e is newer than old. A later response from the upstream outdates an entry with any stamp, so
 // that a wrong clock cannot prevent updates.
-func (e entry) outdates(old entry) bool {
+func (e Entry) outdates(old Entry) bool {
 	isLaterResponse := !e.Expired && e.At.Sub(old.At) > maxRelayDelay
-	return isLaterResponse || e.compare(old) > 0
+	return isLaterResponse || e.Compare(old) > 0
 }
 
 // isSameRecord reports whether e and other are copies of one server's record.
-func (e entry) isSameRecord(other entry) bool {
-	return e.Stamp != 0 && e.Stamp == other.Stamp && e.agreesWith(other)
+func (e Entry) isSameRecord(other Entry) bool {
+	return e.Stamp != 0 && e.Stamp == other.Stamp && e.AgreesWith(other)
 }
 
-// stampTime returns e's stamp as a time, or its local time if it has no stamp.
-func (e entry) stampTime() time.Time {
+// StampTime returns e's stamp as a time, or its local time if it has no stamp.
+func (e Entry) StampTime() time.Time {
 	if e.Stamp == 0 {
 		return e.At
 	}
 	return time.Unix(0, e.Stamp)
 }
 
-// stampAfter returns e with a stamp that lets it replace old on all servers. Agents never create or raise stamps.
-func (c *entryCache) stampAfter(e, old entry) entry {
+// StampAfter returns e with a stamp that lets it replace old on all servers. Agents never create or raise stamps.
+func (c *Cache) StampAfter(e, old Entry) Entry {
 	if !c.cfg.Server {
 		return e
 	}
 
-	if !e.agreesWith(old) {
+	if !e.AgreesWith(old) {
 		old.Stamp++
 	}
-	e.Stamp = max(e.stampTime().UnixNano(), old.Stamp)
+	e.Stamp = max(e.StampTime().UnixNano(), old.Stamp)
 	return e
 }
 
 // withPlausibleAge expires e and estimates its age if its local time is in the future, because the clock was set back.
-func (c *entryCache) withPlausibleAge(e entry) entry {
+func (c *Cache) withPlausibleAge(e Entry) Entry {
 	now := time.Now()
 	if !e.At.After(now) {
 		return e
@@ -68,9 +68,9 @@ func (c *entryCache) withPlausibleAge(e entry) entry {
 	case e.Gone:
 		e.At = started
 	case e.Stamp != 0: // too old to be fresh on any node that receives it
-		e.At = started.Add(-maxEntryTTL)
+		e.At = started.Add(-MaxTTL)
 	default: // older than the servers' entries
-		e.At = started.Add(-2 * maxEntryTTL)
+		e.At = started.Add(-2 * MaxTTL)
 	}
 	e.Expired = true
 	return e

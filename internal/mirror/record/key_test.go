@@ -1,4 +1,4 @@
-package mirror
+package record
 
 import (
 	"errors"
@@ -16,7 +16,7 @@ func TestCacheKeyRejectsWrongReferenceType(t *testing.T) {
 		tracker.StatBlob:      latest,
 		tracker.ListReferrers: {},
 	} {
-		_, err := keyOf(tracker.Query{Kind: kind, Repository: testRepo, Reference: ref})
+		_, err := KeyOf(tracker.Query{Kind: kind, Repository: testRepo, Reference: ref})
 		if !errors.Is(err, oci.ErrNotFound) {
 			t.Errorf("building a cache key for query kind %d and reference %q returned %v; want ErrNotFound",
 				kind, ref, err)
