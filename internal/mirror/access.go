@@ -153,7 +153,7 @@ func (a *accessControl) decide(ctx context.Context, caller auth.Caller, k cacheK
 
 	if !a.hasPermission(caller, k.Repo) { // a cached permission implies a private repository
 		e, err = a.lookUpOpen(ctx, caller, k)
-		if k.Kind == tracker.ResolveTag && credentialMayHelp(e.StaleCause) && hasUpstreamCredentials(caller) {
+		if k.Kind == tracker.ResolveTag && credentialMayHelp(e.StaleCause()) && hasUpstreamCredentials(caller) {
 			return a.refreshWithCredentials(ctx, caller, k, e)
 		}
 
@@ -203,7 +203,7 @@ func (a *accessControl) lookUpOpen(ctx context.Context, caller auth.Caller, k ca
 	if isRepositoryDenial(k, err) && !errors.Is(err, oci.ErrInconclusive) {
 		a.denied.Set(k.Repo, err)
 	}
-	if isRateLimited(err) || isRateLimited(e.StaleCause) {
+	if isRateLimited(err) || isRateLimited(e.StaleCause()) {
 		a.names.served.unconfirmed.Add(k.Repo)
 	}
 	return e, err
@@ -252,7 +252,7 @@ func (a *accessControl) lookUpPrivate(ctx context.Context, k cacheKey, resolved 
 	}
 	e, err := a.names.lookUp(ctx, k, withCredentials) // look up the tag anyway, so that servers cache it
 	if err == nil && e.Digest != resolved {
-		a.names.cache.Set(k, record.GoneEntry(record.TagMoved, time.Now()))
+		a.names.cache.Set(k, record.NewWithdrawn(time.Now()))
 		return a.names.lookUp(ctx, record.DigestKey(k.Repo, resolved), withCredentials)
 	}
 	return e, err
@@ -299,7 +299,7 @@ func (a *accessControl) recordPull(repo oci.Repository, e entry) {
 	if a.upstreams.isOpen(repo, e) {
 		a.servedOpen.Set(repo, struct{}{})
 	}
-	if e.Private {
+	if e.IsPrivate() {
 		a.onlyPublic.Set(repo, false)
 	} else {
 		a.onlyPublic.SetIfAbsent(repo, true)

@@ -50,20 +50,18 @@ func newTestMirror(t *testing.T, changes ...func(*Config)) *Mirror {
 
 // entryOf returns a public cache entry of the given age for an image manifest with the given content.
 func entryOf(content string, age time.Duration) entry {
-	return entry{
-		Digest:    oci.FromBytes(oci.SHA256, []byte(content)),
-		MediaType: oci.MediaTypeOCIManifest,
-		At:        time.Now().Add(-age),
-	}
+	found := record.Content{Digest: oci.FromBytes(oci.SHA256, []byte(content)), MediaType: oci.MediaTypeOCIManifest}
+	return record.NewFound(found, record.Access{}, time.Now().Add(-age))
 }
+
+func asPrivate(e entry) entry { return e.WithAccess(record.Access{Private: true}) }
 
 // If a tag moves to a private manifest after the access check, the request still receives the manifest that was
 // authorized (P6).
 func TestManifestIgnoresTagMoveAfterAccessCheck(t *testing.T) {
 	m := newTestMirror(t)
 	tag := record.ManifestKey(testRepo, latest, nil)
-	public, secret := entryOf("public", time.Second), entryOf("secret", 0)
-	secret.Private = true
+	public, secret := entryOf("public", time.Second), asPrivate(entryOf("secret", 0))
 	m.cache.Set(tag, public)
 
 	ctx := WithRequest(t.Context(), auth.Caller{})
@@ -113,11 +111,11 @@ func TestRepositoryNotConsideredPublicAfterPrivatePull(t *testing.T) {
 	m := newTestMirror(t)
 	before := m.KnownPublic(testRepo)
 
-	m.access.recordPull(testRepo, entry{})
+	m.access.recordPull(testRepo, entryOf("1", 0))
 	public := m.KnownPublic(testRepo)
 
-	m.access.recordPull(testRepo, entry{Private: true})
-	m.access.recordPull(testRepo, entry{})
+	m.access.recordPull(testRepo, asPrivate(entryOf("2", 0)))
+	m.access.recordPull(testRepo, entryOf("1", 0))
 	if after := m.KnownPublic(testRepo); before || !public || after {
 		t.Errorf("KnownPublic() = %t initially, %t after public pull, %t after private pull; want false, true, false",
 			before, public, after)

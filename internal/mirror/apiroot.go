@@ -20,13 +20,13 @@ func newAPIRootMemory(cache *record.Cache, upstream string) apiRootMemory {
 }
 
 func (m apiRootMemory) Exists() bool {
-	e, ok := m.cache.Get(m.key)
-	return ok && !e.Gone
+	e, _ := m.cache.Get(m.key)
+	return e.HasContent()
 }
 
 func (m apiRootMemory) Set(exists bool) {
 	if exists {
-		m.cache.Set(m.key, entry{Digest: m.key.Ref.Digest, At: time.Now()})
+		m.cache.Set(m.key, record.NewFound(record.Content{Digest: m.key.Ref.Digest}, record.Access{}, time.Now()))
 	} else {
 		m.cache.Remove(m.key)
 	}

@@ -23,14 +23,11 @@ func TestTagTTLAppliesAtReadTime(t *testing.T) {
 		cfg := Config{Upstreams: map[string]Upstream{oci.DockerHub: {TagTTL: ttl}}}
 		return &resolver{cache: record.NewCache(record.Config{}, store, log), upstreams: &Upstreams{cfg: cfg}}
 	}
-	version := func(text string, age time.Duration) entry {
-		return entry{Digest: oci.FromBytes(oci.SHA256, []byte(text)), At: time.Now().Add(-age)}
-	}
 
 	repo := oci.Repository{Upstream: oci.DockerHub, Path: "library/app"}
 	latest := oci.Reference{Tag: "latest"}
 	all := record.ManifestKey(repo, latest, nil)
-	restart(time.Hour).cache.Set(all, version("1", 10*time.Minute))
+	restart(time.Hour).cache.Set(all, entryOf("1", 10*time.Minute))
 
 	for ttl, want := range map[time.Duration]bool{time.Minute: false, time.Hour: true} {
 		if _, fresh := restart(ttl).cached(all, withoutCredentials); fresh != want {
@@ -49,14 +46,12 @@ func TestNotFoundInvalidatesOnlyMatchingEntries(t *testing.T) {
 		isPrivate, want bool
 	}{{narrow, all, false, true}, {all, narrow, false, false}, {narrow, all, true, false}} {
 		m := newTestMirror(t)
-		e := entryOf("1", time.Second)
-		e.Private = c.isPrivate
-		m.cache.Set(c.cached, e)
+		m.cache.Set(c.cached, entryOf("1", time.Second).WithAccess(record.Access{Private: c.isPrivate}))
 
 		m.names.recordRejection(c.missing, withoutCredentials, oci.ErrNotFound)
-		if got, _ := m.cache.Get(c.cached); got.Gone != c.want {
+		if got, _ := m.cache.Get(c.cached); got.IsGone() != c.want {
 			t.Errorf("tag cached for media type set %d (private: %t) after a 404 for set %d: invalidated = %t; want %t",
-				c.cached.Class, c.isPrivate, c.missing.Class, got.Gone, c.want)
+				c.cached.Class, c.isPrivate, c.missing.Class, got.IsGone(), c.want)
 		}
 	}
 }
@@ -105,8 +100,8 @@ func TestExpireTagReplacesOlderDigest(t *testing.T) {
 	m.cache.Set(tag, entryOf("old", 2*time.Second))
 	m.cache.Set(record.ManifestKey(testRepo, latest, []string{other.MediaType}), other)
 
-	m.Images().ExpireTag(oci.Image{Repository: testRepo, Tag: latest.Tag, Digest: warmed.Digest}, warmed.At)
-	if got, _ := m.cache.Get(tag); got.Digest != warmed.Digest || !got.Expired {
+	m.Images().ExpireTag(oci.Image{Repository: testRepo, Tag: latest.Tag, Digest: warmed.Digest}, warmed.At())
+	if got, _ := m.cache.Get(tag); got.Digest != warmed.Digest || !got.IsExpired() {
 		t.Errorf("entry after ExpireTag = %+v; want an expired entry with digest %s", got, warmed.Digest)
 	}
 }
@@ -120,7 +115,7 @@ func TestExpireTagKeepsMatchingDigest(t *testing.T) {
 	m.cache.Set(onlyOCI, warmed)
 
 	m.Images().ExpireTag(oci.Image{Repository: testRepo, Tag: latest.Tag, Digest: warmed.Digest}, time.Now())
-	if got, _ := m.cache.Get(onlyOCI); got.Digest != warmed.Digest || !got.Expired {
+	if got, _ := m.cache.Get(onlyOCI); got.Digest != warmed.Digest || !got.IsExpired() {
 		t.Errorf("entry after ExpireTag = %+v; want an expired entry with digest %s", got, warmed.Digest)
 	}
 }
@@ -129,8 +124,7 @@ func TestExpireTagKeepsMatchingDigest(t *testing.T) {
 // saved again when it is used (P6, P15).
 func TestCopiedEntryIsSavedButNotResent(t *testing.T) {
 	m := newTestMirror(t)
-	e := entryOf("layer", time.Minute)
-	e.Private = true
+	e := asPrivate(entryOf("layer", time.Minute))
 	link, tag := record.BlobKey(testRepo, e.Digest), record.ManifestKey(testRepo, latest, nil)
 	_, cursor := m.RecordsSince(0)
 
@@ -141,8 +135,8 @@ func TestCopiedEntryIsSavedButNotResent(t *testing.T) {
 
 	restarted := record.NewCache(record.Config{}, m.store, m.log)
 	for _, k := range []cacheKey{link, tag} {
-		if got, _ := restarted.Get(k); !got.Private || !got.At.Equal(e.At) {
-			t.Errorf("record on disk for %s = %+v; want a private entry with timestamp %v", k, got, e.At)
+		if got, _ := restarted.Get(k); !got.IsPrivate() || !got.At().Equal(e.At()) {
+			t.Errorf("record on disk for %s = %+v; want a private entry with timestamp %v", k, got, e.At())
 		}
 	}
 	if _, next := m.RecordsSince(cursor); next != cursor {

@@ -4,7 +4,7 @@
 //
 // Blobs and manifests can be verified against their digests, so any node may supply them. Tags, lists and repository
 // links cannot be verified, so a node accepts them only from a server or the upstream. (A repository link records that
-// a repository contains a digest.) Each response is cached as an entry, which is marked Private if the upstream
+// a repository contains a digest.) Each response is cached as an entry, which is private if the upstream
 // required credentials. Private content is served only if the upstream accepts the client's own credentials or the
 // operator shares the repository. Content without an entry is never served.
 //

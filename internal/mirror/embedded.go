@@ -26,31 +26,17 @@ func (n *resolver) storeEmbedded(ctx context.Context, repo oci.Repository, e ent
 // because any client that can read the manifest has the data (P6). An existing link changes only to admit more clients.
 func (n *resolver) linkEmbedded(repo oci.Repository, part oci.Embedded, manifest entry) {
 	k := record.BlobKey(repo, part.Digest)
-	link := entry{
-		Digest:  part.Digest,
-		Size:    int64(len(part.Data)),
-		Private: manifest.Private,
-		Shared:  manifest.Shared,
-		At:      manifest.At,
-		Stamp:   manifest.Stamp,
-		Expired: true, // the upstream has not been asked about the part itself
-	}
+	content := record.Content{Digest: part.Digest, Size: int64(len(part.Data))}
 	if part.IsManifest() {
 		k = record.DigestKey(repo, part.Digest)
-		link.MediaType = part.MediaType
+		content.MediaType = part.MediaType
 	}
 
-	// A private link gets the lowest stamp that replaces the known entry, so that a public link on any other node
-	// outranks it. It must not receive formerPrivateStamp unless its manifest has, because that stamp grants access.
-	known, isKnown := n.cache.Get(k)
-	lowest := max(known.Stamp, formerPrivateStamp) + 1
-	if link.Private && (link.Stamp == 0 || link.Stamp > lowest) {
-		link.Stamp = lowest
-	}
-
-	isForbidden := part.IsManifest() && known.IsGoneWithCredentials() && !known.Removed
+	known, _ := n.cache.Get(k)
+	link := record.NewEmbedded(content, manifest, known)
+	isForbidden := part.IsManifest() && known.Kind() == record.Withdrawn
 	opens := n.upstreams.isOpen(repo, link) && !n.upstreams.isOpen(repo, known)
-	if !isForbidden && (!isKnown || known.Gone || opens) {
+	if !isForbidden && (!known.HasContent() || opens) {
 		n.cache.Set(k, link)
 	}
 }

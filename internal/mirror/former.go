@@ -3,7 +3,6 @@ package mirror
 import (
 	"cmp"
 	"context"
-	"encoding/json"
 	"time"
 
 	"github.com/pullonce/pullonce/internal/blobstore"
@@ -22,9 +21,6 @@ const (
 	formerRecord = "former" // record kind of a link from the previous farm
 	// formerLinkTTL is how long the operator has to restore the pins. It keeps a later pin from reviving a forged link.
 	formerLinkTTL = 7 * 24 * time.Hour
-	// formerPrivateStamp is the stamp of a link that is reinstated as private. It lets any other entry take precedence,
-	// including a reinstated public link, because a public and a private image can share a layer.
-	formerPrivateStamp = 1
 )
 
 // ForgetFarm discards the records in store, except those of the kinds in keep. On a server, it sets the repository
@@ -55,8 +51,8 @@ func (n *resolver) reinstatePinned(ctx context.Context, k cacheKey, lookupErr er
 	}
 
 	// A rejection that was recorded before the catalog was restored does not count, because it ignored the pin.
-	known, isKnown := n.cache.Get(k)
-	hasEntry := isKnown && (!known.Gone || known.Removed)
+	known, _ := n.cache.Get(k)
+	hasEntry := known.HasContent() || known.Kind() == record.Removed
 	if hasEntry || !n.policy.IsPinned(k.Repo, k.Ref.Digest) {
 		return
 	}
@@ -79,24 +75,15 @@ func (n *resolver) reinstatePinned(ctx context.Context, k cacheKey, lookupErr er
 
 // reinstate caches the previous farm's links for k and its descendants. They are private unless wasPublic is true.
 func (n *resolver) reinstate(ctx context.Context, k cacheKey, wasPublic bool) {
-	var old entry
 	raw, _, err := n.store.Record(formerRecord, k.String())
-	if err != nil || json.Unmarshal(raw, &old) != nil || old.Gone {
+	old, _ := record.Parse(k, raw)
+	if err != nil || !old.HasContent() {
 		return
 	}
 
-	e := entry{
-		Digest:  k.Ref.Digest,
-		Size:    old.Size,
-		Private: old.Private || !wasPublic,
-		Shared:  old.Shared,
-		Stamp:   time.Now().UnixNano(),
-		Expired: true,
-	}
-	if e.Private {
-		e.Stamp = formerPrivateStamp
-	}
-	e.At = e.StampTime()
+	access := old.Access()
+	access.Private = access.Private || !wasPublic
+	e := record.NewReinstated(record.Content{Digest: k.Ref.Digest, Size: old.Size}, access)
 
 	if k.Kind == tracker.GetManifest {
 		body, isHeld := n.findManifest(ctx, e.Digest, true)
@@ -126,5 +113,5 @@ func (n *resolver) isReinstatedPrivate(ctx context.Context, k cacheKey) bool {
 		return false
 	}
 	e, ok := n.latest(ctx, k, withCredentials)
-	return ok && e.Stamp == formerPrivateStamp
+	return ok && e.Kind() == record.Reinstated
 }

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/pullonce/pullonce/internal/auth"
+	"github.com/pullonce/pullonce/internal/mirror/record"
 	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/internal/upstream"
 	"github.com/pullonce/pullonce/transfer/tracker"
@@ -77,18 +78,18 @@ type rejection struct {
 	at  time.Time
 }
 
-// assumedPrivateAge is the initial age of a repository link that is marked Private without an anonymous attempt. The
+// assumedPrivateAge is the initial age of a repository link that is marked private without an anonymous attempt. The
 // newest link prevails when servers copy each other's entries, so this keeps it from replacing a public link that
 // another server has just recorded (P12). Private links do not expire, so the age causes no extra requests.
 const assumedPrivateAge = time.Minute
 
 // tryIdentities calls request with each identity that r permits, and returns the first successful entry. The entry is
-// marked Private if the request used credentials, unless the content is known to be public.
+// marked private if the request used credentials, unless the content is known to be public.
 //
 // If the upstream rejects or rate-limits every identity, tryIdentities prefers the last error for credentials to the
 // error for anonymous access. Private content always fails anonymously, so that error would hide the actual cause.
 func (u *Upstreams) tryIdentities(
-	ctx context.Context, k cacheKey, r requestAuth, request func(identity, *upstream.Client) (entry, error),
+	ctx context.Context, k cacheKey, r requestAuth, request func(identity, *upstream.Client) (record.Content, error),
 ) (entry, error) {
 	client, err := u.client(k.Repo)
 	if err != nil {
@@ -112,13 +113,13 @@ func (u *Upstreams) tryIdentities(
 		}
 
 		sent := time.Now()
-		send := func(c *upstream.Client) (entry, error) { return request(who, c) }
-		var e entry
+		send := func(c *upstream.Client) (record.Content, error) { return request(who, c) }
+		var found record.Content
 		if who.anonymous {
-			e, err = u.requestAnonymously(ctx, k, r, client.As(who.Identity), sent, send)
+			found, err = u.requestAnonymously(ctx, k, r, client.As(who.Identity), sent, send)
 			anonymousErr = err
 		} else {
-			e, err = send(client.As(who.Identity))
+			found, err = send(client.As(who.Identity))
 		}
 		if who.anonymous && !r.skipRejectionCache {
 			u.recordAnonymousResult(k, err)
@@ -130,12 +131,10 @@ func (u *Upstreams) tryIdentities(
 				u.recordRejection(k, rejection{anonymousErr, sent})
 			}
 
-			e.At = sent
 			if r.likelyPrivate && identities[0].client != "" && !who.anonymous && anonymousErr == nil {
-				e.At = sent.Add(-assumedPrivateAge)
+				sent = sent.Add(-assumedPrivateAge)
 			}
-			e.Private = !who.anonymous && !isPublic()
-			e.Shared = who.shared
+			e := record.NewFound(found, record.Access{Private: !who.anonymous && !isPublic(), Shared: who.shared}, sent)
 			if isRateLimited(anonymousErr) {
 				e = u.keepOpen(k, e)
 			}
@@ -159,14 +158,12 @@ func (u *Upstreams) tryIdentities(
 	return entry{}, cmp.Or(credentialsErr, err)
 }
 
-// keepOpen returns e with its Private and Shared fields copied from the cached entry for k, if that entry is public or
-// shared and has the same digest. This prevents such content from being marked private when a rate limit forces the use
-// of credentials.
+// keepOpen returns e with the access of the cached entry for k, if that entry is public or shared and has the same
+// digest. This prevents such content from being marked private when a rate limit forces the use of credentials.
 func (u *Upstreams) keepOpen(k cacheKey, e entry) entry {
 	before, _ := u.cache.Get(k)
-	if e.Private && !k.IsList() && before.Digest == e.Digest && u.wasOpen(k) {
-		e.Private = before.Private
-		e.Shared = before.Shared
+	if e.IsPrivate() && !k.IsList() && before.Digest == e.Digest && u.wasOpen(k) {
+		return e.WithAccess(before.Access())
 	}
 	return e
 }
@@ -263,19 +260,19 @@ func (u *Upstreams) isShared(repo oci.Repository) bool {
 
 // isOpen reports whether every client may read the entry e of repo, because it is public or shared.
 func (u *Upstreams) isOpen(repo oci.Repository, e entry) bool {
-	if !e.Private {
-		return true
+	if e.IsPrivate() {
+		return e.Access().Shared && u.isShared(repo)
 	}
-	return e.Shared && u.isShared(repo)
+	return e.IsPublic()
 }
 
 // wasOpen reports whether the cached entry for k is public or shared.
 func (u *Upstreams) wasOpen(k cacheKey) bool {
-	e, ok := u.cache.Get(k)
-	return ok && !e.Gone && u.isOpen(k.Repo, e)
+	e, _ := u.cache.Get(k)
+	return u.isOpen(k.Repo, e)
 }
 
 func (u *Upstreams) wasPublic(k cacheKey) bool {
-	e, ok := u.cache.Get(k)
-	return ok && !e.Gone && !e.Private
+	e, _ := u.cache.Get(k)
+	return e.IsPublic()
 }

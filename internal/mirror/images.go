@@ -123,7 +123,7 @@ func (c Images) LastKnown(repo oci.Repository, tag string, forAll bool) (oci.Dig
 	if !ok {
 		return oci.Digest{}, 0
 	}
-	return last.Digest, time.Since(last.At)
+	return last.Digest, time.Since(last.At())
 }
 
 // newest implements LastKnown, given a tag's entries for all client classes.
@@ -144,8 +144,9 @@ func (c Images) newest(repo oci.Repository, classes map[cacheKey]entry, forAll b
 	for k, e := range classes {
 		// Treat the tag as deleted only if the rejected request had access and accepted the media type. Otherwise, an
 		// upstream may return "not found" for a tag that exists.
-		hadAccess := e.IsGoneWithCredentials() || c.m.upstreams.isOpen(repo, last)
-		if e.Gone && !e.Removed && !e.IsFromPin() && hadAccess && k.Accepts(last.MediaType) && e.Compare(last) >= 0 {
+		hadAccess := e.IsGoneForAll() || c.m.upstreams.isOpen(repo, last)
+		isRejection := e.IsAnonymousRejection() || e.Kind() == record.Withdrawn
+		if isRejection && hadAccess && k.Accepts(last.MediaType) && e.Compare(last) >= 0 {
 			return entry{}, false
 		}
 	}
@@ -356,7 +357,8 @@ func (c Images) Signature(ctx context.Context, repo oci.Repository, d oci.Digest
 
 	// All hosts that warm an image look for its signature, and a lookup of a missing tag may count as a pull.
 	k := record.ManifestKey(repo, oci.Reference{Tag: tag}, nil)
-	if last, _ := c.m.names.latest(ctx, k, withoutCredentials); last.Missing && time.Since(last.At) < timing.HintTTL {
+	last, _ := c.m.names.latest(ctx, k, withoutCredentials)
+	if last.Kind() == record.Missing && time.Since(last.At()) < timing.HintTTL {
 		return oci.Digest{}, nil
 	}
 
@@ -408,7 +410,7 @@ func (c Images) knownTags() []oci.Image {
 	var tags []resolvedTag
 	for name, classes := range c.m.cache.AllTags {
 		if e, ok := c.newest(name.Repository, classes, true); ok {
-			tags = append(tags, resolvedTag{name.At(e.Digest), e.At})
+			tags = append(tags, resolvedTag{name.At(e.Digest), e.At()})
 		}
 	}
 	slices.SortFunc(tags, func(a, b resolvedTag) int { return b.at.Compare(a.at) })
@@ -431,8 +433,8 @@ func (c Images) hasManifest(image oci.Image) bool {
 	if !c.isManifest(image.Digest) {
 		return false
 	}
-	e, ok := c.m.cache.Get(record.DigestKey(image.Repository, image.Digest))
-	return ok && !e.Gone
+	e, _ := c.m.cache.Get(record.DigestKey(image.Repository, image.Digest))
+	return e.HasContent()
 }
 
 // ForgetTags deletes this node's cached entries for image.Tag and for every tag in the repository that last resolved to
@@ -464,28 +466,17 @@ func (c Images) forgetTag(repo oci.Repository, tag string) {
 // fallback in case the upstream is unavailable. It keeps newer entries and ignores hosted tags. The timestamp must come
 // from a server's clock.
 func (c Images) ExpireTag(image oci.Image, at time.Time) {
-	if c.m.cfg.IsHosted(image.Repository) {
-		return
+	if !c.m.cfg.IsHosted(image.Repository) {
+		c.m.cache.NoteWarm(image, at)
 	}
+}
 
-	// Mark the entry as private, because its visibility is unknown. resolver.latest takes the actual visibility from
-	// the manifest's repository link.
-	warmed := entry{Digest: image.Digest, Private: true, At: at, Stamp: at.UnixNano(), Expired: true}
-
-	all := record.ManifestKey(image.Repository, oci.Reference{Tag: image.Tag}, nil)
-	for k, e := range c.m.cache.Classes(image.Repository, image.Tag) {
-		switch {
-		case e.At.After(warmed.At):
-		case e.Digest == image.Digest && !e.Gone, e.StampTime().After(warmed.At): // keep as a fallback for outages
-			e.Expired = true
-			c.m.cache.Set(k, e)
-		case k != all:
-			c.m.cache.Remove(k)
-		}
-	}
-
-	if e, _ := c.m.cache.Get(all); !e.StampTime().After(warmed.At) {
-		c.m.cache.Set(all, warmed)
+// NotePin records that image.Tag has been pinned to image.Digest. Once the pin has ended, LastKnown returns that
+// digest, because hosts last pulled it. However, an outage resolves the tag to it only if the upstream did so too. The
+// tag does not revert to the upstream's earlier digest either, because the pin may have rolled that version back.
+func (c Images) NotePin(image oci.Image) {
+	if !c.m.cfg.IsHosted(image.Repository) {
+		c.m.cache.NotePin(image)
 	}
 }
 
@@ -493,7 +484,7 @@ func (c Images) ExpireTag(image oci.Image, at time.Time) {
 // entries. It returns the zero time if there is no link.
 func (c Images) LinkedAt(repo oci.Repository, d oci.Digest) (at time.Time) {
 	for _, k := range []cacheKey{record.DigestKey(repo, d), record.BlobKey(repo, d)} {
-		if e, ok := c.m.cache.Get(k); ok && !e.Gone && e.StampTime().After(at) {
+		if e, _ := c.m.cache.Get(k); e.HasContent() && e.StampTime().After(at) {
 			at = e.StampTime()
 		}
 	}
@@ -539,7 +530,7 @@ func (c Images) RestorePublicAccess(ctx context.Context, image oci.Image, parts 
 
 	for d := range parts {
 		for _, k := range []cacheKey{record.DigestKey(repo, d), record.BlobKey(repo, d)} {
-			if e, _ := c.m.cache.Get(k); e.Gone || c.m.upstreams.isOpen(repo, e) {
+			if e, _ := c.m.cache.Get(k); !e.IsPrivate() || c.m.upstreams.isOpen(repo, e) {
 				continue
 			}
 

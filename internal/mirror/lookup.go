@@ -74,8 +74,8 @@ type resolver struct {
 // If r is withoutCredentials, the result may be served to any client.
 func (n *resolver) lookUp(ctx context.Context, k cacheKey, r requestAuth) (entry, error) {
 	old, hasOld := n.readable(k, r)
-	credsMayHelp := r.credentials && !old.Private
-	inBackoff := time.Now().Before(old.RetryAt) && !credsMayHelp
+	credsMayHelp := r.credentials && !old.IsPrivate()
+	inBackoff := time.Now().Before(old.RetryAt()) && !credsMayHelp
 	if hasOld && (n.isFresh(k, old) || inBackoff) {
 		return old, nil
 	}
@@ -212,7 +212,7 @@ func (n *resolver) readable(k cacheKey, r requestAuth) (entry, bool) {
 
 // permits reports whether e may be served: private content needs a credential, and deleted content is never served.
 func (n *resolver) permits(r requestAuth, repo oci.Repository, e entry) bool {
-	if e.Gone {
+	if !e.HasContent() {
 		return false
 	}
 	return r.credentials || n.upstreams.isOpen(repo, e)
@@ -226,7 +226,7 @@ func (n *resolver) isFresh(k cacheKey, e entry) bool {
 	}
 
 	switch {
-	case !e.Expired && time.Since(e.At) < lifetime:
+	case !e.IsExpired() && time.Since(e.At()) < lifetime:
 		return true
 	case !k.IsRepoLink():
 		return false
@@ -234,7 +234,7 @@ func (n *resolver) isFresh(k cacheKey, e entry) bool {
 		return false
 	case n.served.isListedInOpenManifest(k.Repo, k.Ref.Digest):
 		return true
-	case e.Private: // client permissions expire separately, so only shared links need revalidation
+	case e.IsPrivate(): // client permissions expire separately, so only shared links need revalidation
 		return !n.upstreams.isOpen(k.Repo, e)
 	}
 
@@ -286,7 +286,7 @@ func (n *resolver) queryOwner(
 		return own, false, nil
 	}
 
-	e := record.FromPeer(reply, time.Now())
+	e := record.FromPeer(k, reply, time.Now())
 	n.cacheEntry(ctx, k, e)
 	if !n.permits(r, k.Repo, e) { // the repository is shared on the server but not on this node
 		return entry{}, false, oci.ErrUnauthorized
@@ -336,9 +336,7 @@ func (n *resolver) lastKnown(ctx context.Context, k cacheKey, r requestAuth) (en
 
 // markStale marks e as stale after a refresh has failed with cause. It caches and returns the updated entry.
 func (n *resolver) markStale(ctx context.Context, k cacheKey, e entry, cause error) entry {
-	e.Expired = true
-	e.RetryAt = time.Now().Add(retryAfter)
-	e.StaleCause = cause
+	e = e.Stale(cause, time.Now().Add(retryAfter))
 	n.cacheEntry(ctx, k, e)
 
 	n.failing.Add(k.Repo.Upstream)
@@ -357,10 +355,9 @@ func (n *resolver) markStale(ctx context.Context, k cacheKey, e entry, cause err
 // not permit it.
 func (n *resolver) latest(ctx context.Context, k cacheKey, r requestAuth) (entry, bool) {
 	e, ok := n.cache.Latest(k, r.credentials, cachedOnServers(ctx, n.owners, k))
-	if ok && record.IsFromWarm(k, e) { // the tag inherits its manifest's flags
+	if ok && e.Kind() == record.Warmed { // the tag inherits its manifest's access
 		if repoLink, ok := n.latest(ctx, record.DigestKey(k.Repo, e.Digest), r); ok {
-			e.Private = repoLink.Private
-			e.Shared = repoLink.Shared
+			e = e.WithAccess(repoLink.Access())
 		}
 	}
 	return e, ok && n.permits(r, k.Repo, e)
@@ -374,7 +371,7 @@ func cachedOnServers(ctx context.Context, owners Owners, k cacheKey) []entry {
 		if reply.Gone { // use the latest possible time, so that a deletion wins when in doubt
 			at = time.Now()
 		}
-		entries = append(entries, record.FromPeer(reply, at))
+		entries = append(entries, record.FromPeer(k, reply, at))
 	}
 	return entries
 }

@@ -22,13 +22,14 @@ const maxPublicAge = time.Minute
 // copy from the farm if possible (P1). It downloads the manifest anyway if the link needs verification.
 func (n *resolver) fetchManifest(ctx context.Context, k cacheKey, r requestAuth) (entry, error) {
 	raw, held := n.findManifest(ctx, k.Ref.Digest, false)
-	if held && n.needsVerification(ctx, k, entry{Private: true}) {
+	private := record.NewFound(record.Content{}, record.Access{Private: true}, time.Now())
+	if held && n.needsVerification(ctx, k, private) {
 		n.metrics.proofs.Inc()
 		held = false
 	}
 
 	repoLink, known := n.cache.Get(k)
-	mayBeCopy := repoLink.Expired && !repoLink.IsStale()
+	mayBeCopy := repoLink.IsExpired() && !repoLink.IsStale()
 	if held && (!known || mayBeCopy) { // another server may have cached the link
 		repoLink, known = n.latest(ctx, k, r)
 	}
@@ -39,9 +40,9 @@ func (n *resolver) fetchManifest(ctx context.Context, k cacheKey, r requestAuth)
 		return repoLink, nil
 	}
 
-	knownPublic := isFresh && !repoLink.Private && time.Since(repoLink.At) < maxPublicAge
+	knownPublic := isFresh && repoLink.IsPublic() && time.Since(repoLink.At()) < maxPublicAge
 	var farmErr error // error from downloading a public manifest with the farm's credentials
-	e, err := n.upstreams.tryIdentities(ctx, k, r, func(who identity, c *upstream.Client) (entry, error) {
+	e, err := n.upstreams.tryIdentities(ctx, k, r, func(who identity, c *upstream.Client) (record.Content, error) {
 		if held {
 			e, err := headManifest(ctx, c, k)
 			e.Digest = k.Ref.Digest
@@ -50,7 +51,7 @@ func (n *resolver) fetchManifest(ctx context.Context, k cacheKey, r requestAuth)
 		}
 
 		if isFarm := !who.anonymous && who.client == ""; isFarm && isRateLimited(farmErr) {
-			return entry{}, farmErr
+			return record.Content{}, farmErr
 		}
 
 		farm := c.As(upstream.Farm())
@@ -61,7 +62,7 @@ func (n *resolver) fetchManifest(ctx context.Context, k cacheKey, r requestAuth)
 		// The farm's credentials have a higher rate limit. Use them once the manifest is known to be public.
 		if !knownPublic {
 			if _, err := headManifest(ctx, c, k); err != nil {
-				return entry{}, err
+				return record.Content{}, err
 			}
 		}
 
@@ -75,26 +76,25 @@ func (n *resolver) fetchManifest(ctx context.Context, k cacheKey, r requestAuth)
 	})
 
 	if knownPublic { // keep the old time and stamp, because anonymous access may not have been rechecked
-		e.At = repoLink.At
-		e.Stamp = repoLink.Stamp
+		e = e.AsOf(repoLink)
 	}
 	return e, err
 }
 
-// headManifest resolves a tag or manifest digest at the upstream. The entry's Body is set only if resolving required a
+// headManifest resolves a tag or manifest digest at the upstream. The Body is set only if resolving required a
 // GET request.
-func headManifest(ctx context.Context, c *upstream.Client, k cacheKey) (entry, error) {
+func headManifest(ctx context.Context, c *upstream.Client, k cacheKey) (record.Content, error) {
 	d, raw, err := c.Resolve(ctx, k.Repo.Path, k.Ref.String(), record.AcceptTypes(k.Class))
-	return entry{Digest: d.Digest, MediaType: d.MediaType, Size: d.Size, Body: raw}, err
+	return record.Content{Digest: d.Digest, MediaType: d.MediaType, Size: d.Size, Body: raw}, err
 }
 
 // getManifest downloads the manifest k. The upstream counts this as a pull, so it needs no report for a while.
-func (n *resolver) getManifest(ctx context.Context, c *upstream.Client, k cacheKey) (entry, error) {
+func (n *resolver) getManifest(ctx context.Context, c *upstream.Client, k cacheKey) (record.Content, error) {
 	mediaType, raw, d, err := c.Manifest(ctx, k.Repo.Path, k.Ref.String(), oci.ManifestTypes())
 	if err == nil {
 		n.downloads.Set(k, struct{}{})
 	}
-	return entry{Digest: d, MediaType: mediaType, Size: int64(len(raw)), Body: raw}, err
+	return record.Content{Digest: d, MediaType: mediaType, Size: int64(len(raw)), Body: raw}, err
 }
 
 // findManifest returns the manifest d from this node's disk or from another node, regardless of repository. If

@@ -24,8 +24,8 @@ const movedTagGrace = 3 * time.Second
 // confidential push. An old token can therefore confirm only content that is already known to be public (P6).
 func (u *Upstreams) requestAnonymously(
 	ctx context.Context, k cacheKey, r requestAuth, c *upstream.Client, sent time.Time,
-	send func(*upstream.Client) (entry, error),
-) (entry, error) {
+	send func(*upstream.Client) (record.Content, error),
+) (record.Content, error) {
 	switch {
 	case r.isUnrecorded, k.IsRepoLink() && u.isKnownPublic(k):
 		return send(c)
@@ -47,7 +47,7 @@ func (u *Upstreams) requestAnonymously(
 	// invalidated in advance, because the entries of the tag's other client classes could then not follow it.
 	invalidate := sync.OnceFunc(func() {
 		if before, _ := u.cache.Get(k); k.Kind == tracker.ResolveTag && before.Digest != seen.Digest {
-			u.cache.Set(k, record.GoneEntry(record.TagMoved, sent))
+			u.cache.Set(k, record.NewWithdrawn(sent))
 		}
 	})
 	grace := time.AfterFunc(movedTagGrace-time.Since(sent), invalidate)
@@ -64,7 +64,7 @@ func (u *Upstreams) requestAnonymously(
 }
 
 // revealsNothing reports whether the response e for the tag or list k contains only what is already public.
-func (u *Upstreams) revealsNothing(k cacheKey, e entry) bool {
+func (u *Upstreams) revealsNothing(k cacheKey, e record.Content) bool {
 	if k.Kind == tracker.ResolveTag {
 		return u.isKnownPublic(record.DigestKey(k.Repo, e.Digest))
 	}
@@ -105,7 +105,8 @@ func (n *resolver) learnListing(ctx context.Context, k cacheKey) {
 		waiting, cancel := context.WithTimeout(ctx, catalogWait)
 		defer cancel()
 		if body, ok := n.findManifest(waiting, k.Ref.Digest, true); ok {
-			n.upstreams.listings.record(k.Repo, entry{Digest: k.Ref.Digest, Body: body})
+			manifest := record.Content{Digest: k.Ref.Digest, Body: body}
+			n.upstreams.listings.record(k.Repo, record.NewFound(manifest, record.Access{}, time.Now()))
 		}
 		return struct{}{}, nil
 	})
@@ -121,7 +122,7 @@ func (n *resolver) isPublicInFarm(ctx context.Context, k cacheKey) bool {
 	waiting, cancel := context.WithTimeout(ctx, catalogWait)
 	defer cancel()
 	e, ok := n.latest(waiting, k, withoutCredentials)
-	return ok && !e.Private
+	return ok && e.IsPublic()
 }
 
 const (
@@ -156,7 +157,7 @@ func (l publicListings) listedIn(k cacheKey) oci.Digest {
 // record remembers the parts of the manifest in e.Body, unless e is private.
 func (l publicListings) record(repo oci.Repository, e entry) {
 	k := record.DigestKey(repo, e.Digest)
-	if _, isRecorded := l.manifests.Get(k); isRecorded || e.Private {
+	if _, isRecorded := l.manifests.Get(k); isRecorded || !e.IsPublic() {
 		return
 	}
 

@@ -9,6 +9,7 @@ import (
 	"github.com/pullonce/pullonce/internal/farm/timing"
 
 	"github.com/pullonce/pullonce/internal/auth"
+	"github.com/pullonce/pullonce/internal/mirror/record"
 	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/internal/upstream"
 	"github.com/pullonce/pullonce/transfer/search"
@@ -178,7 +179,7 @@ func probeCredential(ctx context.Context, c *upstream.Client, k cacheKey) (track
 // probe checks whether c may read k. If k is a tag or manifest, it also returns the digest. It uses only requests that
 // do not count against upstream pull limits.
 func probe(ctx context.Context, c *upstream.Client, k cacheKey) (_ oci.Digest, err error) {
-	var manifest entry
+	var manifest record.Content
 	switch k.Kind {
 	case tracker.StatBlob:
 		_, err = c.StatBlob(ctx, k.Repo.Path, k.Ref.Digest)

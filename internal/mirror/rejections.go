@@ -51,7 +51,7 @@ func credentialMayHelp(err error) bool { return oci.IsRejection(err) || isRateLi
 // nothing. A private link is returned only if the client has already been authorized.
 func (n *resolver) stillReadable(ctx context.Context, k cacheKey, r requestAuth) (entry, bool) {
 	e, ok := n.latest(ctx, k, r)
-	if !ok || (e.Private && !r.credentials) {
+	if !ok || (e.IsPrivate() && !r.credentials) {
 		return entry{}, false
 	}
 
@@ -64,10 +64,8 @@ func (n *resolver) stillReadable(ctx context.Context, k cacheKey, r requestAuth)
 		return entry{}, false
 	}
 
-	if !e.Private {
-		e.At = time.Now()
-		e.Expired = false
-		e.RetryAt = time.Time{}
+	if e.IsPublic() {
+		e = e.Renewed()
 	}
 	n.cacheEntry(ctx, k, e)
 	return e, true
@@ -110,7 +108,7 @@ func (n *resolver) deniesFarm(ctx context.Context, k cacheKey, rejectErr error) 
 	// DeniesAll relies on an anonymous request, which always fails on a Docker Hub proxy that requires authentication.
 	// Call it only if anonymous access is known to work.
 	client := n.upstreams.clients[k.Repo.Upstream]
-	isOpenToAll := !last.Private || client.IsDockerHub()
+	isOpenToAll := last.IsPublic() || client.IsDockerHub()
 	return isOpenToAll && client.DeniesAll(ctx)
 }
 
@@ -120,18 +118,21 @@ func (n *resolver) isWithdrawn(ctx context.Context, manifest cacheKey) bool {
 		return false
 	}
 	_, err := n.upstreams.tryIdentities(ctx, manifest, withoutCredentials,
-		func(_ identity, c *upstream.Client) (entry, error) { return headManifest(ctx, c, manifest) })
+		func(_ identity, c *upstream.Client) (record.Content, error) { return headManifest(ctx, c, manifest) })
 	return err != nil
 }
 
 // lastOpen returns the newest entry for k on this node or any server, if it is public or shared.
 func (n *resolver) lastOpen(ctx context.Context, k cacheKey) (entry, bool) {
-	own, known := n.cache.Get(k)
-	if own.IsFromPin() {
+	own, _ := n.cache.Get(k)
+	switch own.Kind() {
+	case record.Pinned:
 		return n.lastOpen(ctx, record.DigestKey(k.Repo, own.Digest))
-	}
-	if known && !own.Removed && !record.IsFromWarm(k, own) && !n.permits(withoutCredentials, k.Repo, own) {
-		return entry{}, false
+	case record.None, record.Removed, record.Warmed: // these do not show what the upstream allows
+	case record.Found, record.Reinstated, record.Denied, record.Missing, record.Withdrawn:
+		if !n.permits(withoutCredentials, k.Repo, own) {
+			return entry{}, false
+		}
 	}
 	return n.latest(ctx, k, withoutCredentials)
 }
@@ -139,7 +140,7 @@ func (n *resolver) lastOpen(ctx context.Context, k cacheKey) (entry, bool) {
 // wasForbidden reports whether the upstream's last response for a manifest was 412 or 451. See recordRejection.
 func (n *resolver) wasForbidden(ctx context.Context, manifest cacheKey) bool {
 	e, _ := n.cache.Latest(manifest, true, cachedOnServers(ctx, n.owners, manifest))
-	return e.Gone
+	return e.IsGone()
 }
 
 // wasUnsigned reports whether k is the signature tag of a public or shared manifest, and the upstream's last response
@@ -151,7 +152,7 @@ func (n *resolver) wasUnsigned(ctx context.Context, k cacheKey, r requestAuth) b
 		return false
 	}
 
-	if last, _ := n.latest(ctx, k, r); !last.Missing {
+	if last, _ := n.latest(ctx, k, r); last.Kind() != record.Missing {
 		return false
 	}
 	_, wasOpen := n.lastOpen(ctx, record.DigestKey(k.Repo, subject))
@@ -163,13 +164,15 @@ func (n *resolver) wasUnsigned(ctx context.Context, k cacheKey, r requestAuth) b
 func (n *resolver) recordRejection(k cacheKey, r requestAuth, err error) {
 	now := time.Now()
 	before, known := n.cache.Get(k)
-	known = known && !before.Removed
-	rejected := record.GoneEntry(record.RejectedAnonymous, now)
-	rejected.Missing = k.Kind == tracker.ResolveTag && isMissing(err)
+	known = known && before.Kind() != record.Removed
+	rejected := record.NewDenied(now)
+	if k.Kind == tracker.ResolveTag && isMissing(err) {
+		rejected = record.NewMissing(now)
+	}
 
 	switch {
 	case isForbidden(k, err): // applies to all credentials and client classes
-		gone := record.GoneEntry(record.Forbidden, now)
+		gone := record.NewWithdrawn(now)
 		n.cache.Set(k, gone)
 		n.cache.Set(record.ManifestKey(k.Repo, k.Ref, nil), gone)
 		if !before.Digest.IsZero() && !n.policy.IsPinned(k.Repo, before.Digest) {
@@ -181,36 +184,31 @@ func (n *resolver) recordRejection(k cacheKey, r requestAuth, err error) {
 		// Do not record a deletion for a remote query. It uses the requesting node's pull token, which may have
 		// expired, and some upstreams return "not found" for an expired token.
 		if known && isMissing(err) && !r.remote && !k.IsRepoLink() {
-			n.cache.Set(k, record.GoneEntry(record.MissingWithCredentials, now))
+			n.cache.Set(k, record.NewWithdrawn(now))
 		}
-	case known && k.IsRepoLink() && !before.Private: // keep the link, as a holder may be rebooting; see stillReadable
-	case known && before.IsFromPin(): // keep the digest, but outrank earlier polls
-		before.Stamp = max(before.Stamp, now.UnixNano())
-		n.cache.Replace(k, before)
-	case known && record.IsFromWarm(k, before):
-		n.cache.Set(k, n.afterWarmedRejection(k, before, rejected))
-	case known:
-		if n.upstreams.isOpen(k.Repo, before) { // anonymous lookups of private content always fail
-			n.cache.Set(k, rejected)
-		}
+	case k.IsRepoLink() && (before.IsPublic() || before.IsAnonymousRejection()):
+		// Keep a public link, as a holder may be rebooting; see stillReadable.
+	case before.Kind() == record.Pinned:
+		n.cache.NotePinnedIsRejected(k, before)
+	case before.Kind() == record.Warmed:
+		n.rejectWarmed(k, before, rejected)
+	case n.upstreams.isOpen(k.Repo, before), before.IsAnonymousRejection():
+		n.cache.Set(k, rejected)
+	case known: // anonymous lookups of private content always fail
 	case k.Kind == tracker.ResolveTag: // override older entries on other servers
 		n.cache.Set(k, rejected)
 	}
 }
 
-// afterWarmedRejection returns the entry that replaces the warmed tag k after an anonymous request was rejected. A
-// warmed tag has its manifest's visibility. If the manifest is private, clients with credentials may still need the
-// tag, so it becomes an ordinary private entry, which stays private even if the manifest becomes public.
-func (n *resolver) afterWarmedRejection(k cacheKey, warmed, rejected entry) entry {
+// rejectWarmed records the rejection of an anonymous request for the warmed tag k. A warmed tag has its manifest's
+// visibility. If the manifest is private, clients with credentials may still need the tag, which then stays private.
+func (n *resolver) rejectWarmed(k cacheKey, warmed, rejected entry) {
 	manifest, _ := n.cache.Get(record.DigestKey(k.Repo, warmed.Digest))
 	if manifest.MediaType == "" || n.upstreams.isOpen(k.Repo, manifest) {
-		return rejected
+		n.cache.Set(k, rejected)
+	} else {
+		n.cache.NoteWarmedIsPrivate(k, warmed, manifest)
 	}
-
-	private := warmed
-	private.MediaType = manifest.MediaType
-	private.Size = manifest.Size
-	return n.cache.StampAfter(private, warmed)
 }
 
 // recheckDenials resolves the tag k again for each client class whose entry would deny anonymous clients in the next
@@ -221,12 +219,12 @@ func (n *resolver) afterWarmedRejection(k cacheKey, warmed, rejected entry) entr
 func (n *resolver) recheckDenials(ctx context.Context, k cacheKey, current oci.Descriptor) {
 	classes := n.cache.Classes(k.Repo, k.Ref.Tag)
 	classes[k], _ = n.latest(ctx, k, withoutCredentials)
-	if classes[k].IsGoneWithCredentials() { // a HEAD request may succeed although policy forbids the download
+	if classes[k].IsGoneForAll() { // a HEAD request may succeed although policy forbids the download
 		return
 	}
 
 	for class, e := range classes {
-		wasPrivate := e.Digest == current.Digest && !n.upstreams.isOpen(k.Repo, e) && !record.IsFromWarm(class, e)
+		wasPrivate := e.Digest == current.Digest && !n.upstreams.isOpen(k.Repo, e) && e.Kind() != record.Warmed
 		isDenied := e.IsAnonymousRejection() || wasPrivate
 		if isDenied && (class == k || class.Accepts(current.MediaType)) {
 			_, _ = n.lookUp(ctx, class, withoutCredentials) // a failure leaves the entry in place
@@ -241,14 +239,14 @@ func (n *resolver) recheckOpenTag(ctx context.Context, k cacheKey) {
 	n.requests.start(ctx, "recheck "+k.String(), func(ctx context.Context) {
 		// Consider every entry, because the newest may be this node's own record of the rejection.
 		var known []entry
-		for _, key := range []cacheKey{k, pollKey(k)} {
+		for _, key := range []cacheKey{k, record.PollKey(k)} {
 			known = append(known, cachedOnServers(ctx, n.owners, key)...)
 			if own, ok := n.cache.GetForOutage(key); ok {
 				known = append(known, own)
 			}
 		}
 
-		mayBeOpen := func(e entry) bool { return n.permits(withoutCredentials, k.Repo, e) || record.IsFromWarm(k, e) }
+		mayBeOpen := func(e entry) bool { return n.upstreams.isOpen(k.Repo, e) || e.Kind() == record.Warmed }
 		if slices.ContainsFunc(known, mayBeOpen) {
 			_, _ = n.lookUp(ctx, k, withoutCredentials) // records a rejection
 		}

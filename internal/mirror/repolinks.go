@@ -26,7 +26,8 @@ func NewRepoLinks(u *Upstreams, owners Owners) RepoLinks {
 
 // Add records that repo contains the blob or manifest d, which is size bytes long.
 func (l RepoLinks) Add(repo oci.Repository, d oci.Digest, size int64) {
-	l.cache.Set(record.BlobKey(repo, d), entry{Digest: d, Size: size, At: time.Now()})
+	link := record.NewFound(record.Content{Digest: d, Size: size}, record.Access{}, time.Now())
+	l.cache.Set(record.BlobKey(repo, d), link)
 }
 
 // Remove deletes the link between repo and the blob or manifest d.

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/pullonce/pullonce/internal/auth"
+	"github.com/pullonce/pullonce/internal/mirror/record"
 	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/internal/support/lru"
 	"github.com/pullonce/pullonce/internal/support/recent"
@@ -154,7 +155,7 @@ func (p *pullReports) send(ctx context.Context, k cacheKey, r requestAuth) error
 	r.skipRejectionCache = true
 	r.likelyPrivate = r.credentials
 	r.isUnrecorded = true
-	_, err := p.names.upstreams.tryIdentities(ctx, k, r, func(_ identity, c *upstream.Client) (entry, error) {
+	_, err := p.names.upstreams.tryIdentities(ctx, k, r, func(_ identity, c *upstream.Client) (record.Content, error) {
 		return p.names.getManifest(ctx, c, k)
 	})
 	if err != nil && ctx.Err() == nil {

@@ -161,7 +161,7 @@ func (n *resolver) fetch(ctx context.Context, k cacheKey, r requestAuth) (entry,
 
 // queryUpstream queries the upstream for a tag, blob or list. The response may still need verification.
 func (n *resolver) queryUpstream(ctx context.Context, k cacheKey, r requestAuth) (entry, error) {
-	return n.upstreams.tryIdentities(ctx, k, r, func(_ identity, c *upstream.Client) (e entry, err error) {
+	return n.upstreams.tryIdentities(ctx, k, r, func(_ identity, c *upstream.Client) (e record.Content, err error) {
 		switch k.Kind {
 		case tracker.ResolveTag:
 			e, err = headManifest(ctx, c, k)

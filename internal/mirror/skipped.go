@@ -176,7 +176,7 @@ func (s *skippedLayers) queryOwner(ctx context.Context, k cacheKey) error {
 		})
 
 	if err == nil && reply.IsRemote && !reply.Digest.IsZero() {
-		s.names.cacheEntry(ctx, k, record.FromPeer(reply, time.Now()))
+		s.names.cacheEntry(ctx, k, record.FromPeer(k, reply, time.Now()))
 	}
 	return err
 }

@@ -6,13 +6,14 @@ import (
 
 	"github.com/pullonce/pullonce/internal/mirror/record"
 	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/transfer/tracker"
 )
 
 // stamped returns an entry from a server whose clock is ahead by the given duration.
 func stamped(content string, age, ahead time.Duration) entry {
 	e := entryOf(content, age)
-	e.Stamp = e.At.Add(ahead).UnixNano()
-	return e
+	response := tracker.Response{Digest: e.Digest, MediaType: e.MediaType, Stamp: e.At().Add(ahead).UnixNano()}
+	return record.FromPeer(record.ManifestKey(testRepo, latest, nil), response, e.At())
 }
 
 // Entries for different client classes are ordered by their stamps, even if their ages disagree (P16).
@@ -34,7 +35,7 @@ func TestStampOrdersClientClasses(t *testing.T) {
 	}
 
 	m.names.recordRejection(narrow, withoutCredentials, oci.ErrNotFound)
-	if got, _ := m.cache.Latest(narrow, false, []entry{want}); !got.Missing {
+	if got, _ := m.cache.Latest(narrow, false, []entry{want}); got.Kind() != record.Missing {
 		t.Errorf("latest() after a 404 = %+v; want the rejection", got)
 	}
 }
@@ -47,8 +48,8 @@ func TestExpireTagKeepsLaterStamp(t *testing.T) {
 	warmed := entryOf("warmed", time.Minute)
 	m.cache.Set(k, want)
 
-	m.Images().ExpireTag(oci.Image{Repository: testRepo, Tag: latest.Tag, Digest: warmed.Digest}, warmed.At)
-	if got, _ := m.cache.Get(k); got.Digest != want.Digest || !got.Expired {
+	m.Images().ExpireTag(oci.Image{Repository: testRepo, Tag: latest.Tag, Digest: warmed.Digest}, warmed.At())
+	if got, _ := m.cache.Get(k); got.Digest != want.Digest || !got.IsExpired() {
 		t.Errorf("entry after ExpireTag = %+v; want an expired entry with digest %s", got, want.Digest)
 	}
 }

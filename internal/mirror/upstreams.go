@@ -166,15 +166,15 @@ func (u *Upstreams) Blob(
 		isUnrecorded:  !u.cfg.Server, // see confirmRepoLink
 	}
 	repoLink, err := u.tryIdentities(ctx, k, allowed,
-		func(who identity, c *upstream.Client) (_ entry, err error) {
+		func(who identity, c *upstream.Client) (_ record.Content, err error) {
 			n := part.Length
 			if who.client != "" { // request all remaining data now, before the credential expires
 				n = part.Total
 			}
 			if s, err = c.Stream(ctx, r.Repository.Path, d, part.Offset, n); err != nil {
-				return entry{}, err
+				return record.Content{}, err
 			}
-			return entry{Digest: d, Size: s.Size()}, nil
+			return record.Content{Digest: d, Size: s.Size()}, nil
 		})
 
 	switch {

@@ -33,7 +33,7 @@ func (n *resolver) needsVerification(ctx context.Context, k cacheKey, e entry) b
 		return n.upstreams.isOpen(k.Repo, known) || !n.upstreams.isOpen(k.Repo, e)
 	}
 
-	if known, ok := n.cache.Get(k); ok && !known.Gone && exposesNothing(known) {
+	if known, _ := n.cache.Get(k); known.HasContent() && exposesNothing(known) {
 		return false
 	}
 	mayExposeHosted := n.isHostedContent(ctx, k.Ref.Digest) && !n.matchesImport(ctx, k, e)
@@ -115,12 +115,12 @@ func (n *resolver) verify(ctx context.Context, k cacheKey, r requestAuth, e entr
 	_, err := share(ctx, &n.verifications, repoLink.String(), func(ctx context.Context) (entry, error) {
 		n.metrics.proofs.Inc()
 		verified, err := n.upstreams.tryIdentities(ctx, repoLink, r,
-			func(_ identity, c *upstream.Client) (entry, error) {
+			func(_ identity, c *upstream.Client) (record.Content, error) {
 				if repoLink.Kind == tracker.GetManifest {
 					return n.getManifest(ctx, c, repoLink)
 				}
 				size, err := c.MeasureBlob(ctx, repoLink.Repo.Path, e.Digest, e.Size)
-				return entry{Digest: e.Digest, Size: size}, err
+				return record.Content{Digest: e.Digest, Size: size}, err
 			})
 		if err == nil {
 			n.cacheEntry(ctx, repoLink, verified)

@@ -79,18 +79,18 @@ func (c *Cache) Latest(k Key, hasCredentials bool, fromServers []Entry) (Entry, 
 	if len(fromServers) > 0 {
 		newest = slices.MaxFunc(fromServers, Entry.Compare)
 	}
-	hasOriginal := own.isSameRecord(newest) && !IsFromWarm(k, own) // an original response may be fresh, unlike a copy
+	hasOriginal := own.isSameRecord(newest) && own.kind != Warmed // an original response may be fresh, unlike a copy
 	if hasOwn && own.Compare(newest) > 0 && !hasOriginal {
 		return own, true
 	}
 	return newest, len(fromServers) > 0
 }
 
-// GetForOutage is like get, but if a tag has no response for k's client class, it tries classes that accept more media
+// GetForOutage is like Get, but if a tag has no response for k's client class, it tries classes that accept more media
 // types. It uses their newest entry, provided that the client accepts the manifest's type.
 func (c *Cache) GetForOutage(k Key) (Entry, bool) {
 	e, ok := c.Get(k)
-	hasResponse := ok && !e.Removed
+	hasResponse := ok && e.kind != Removed
 	if hasResponse || k.Kind != tracker.ResolveTag {
 		return e, ok
 	}
@@ -101,12 +101,12 @@ func (c *Cache) GetForOutage(k Key) (Entry, bool) {
 		}
 	}
 
-	if e.Gone { // a rejection also applies to clients that accept fewer types
+	if e.IsGone() { // a rejection also applies to clients that accept fewer types
 		return e, true
 	}
 
 	mediaType := e.MediaType
-	if IsFromWarm(k, e) {
+	if e.kind == Warmed {
 		manifest, _ := c.Get(DigestKey(k.Repo, e.Digest))
 		mediaType = manifest.MediaType
 	}
@@ -131,12 +131,13 @@ func (c *Cache) Get(k Key) (Entry, bool) {
 }
 
 // stored returns the entry for k from the store, without loading it into memory.
-func (c *Cache) stored(k Key) (e Entry, ok bool) {
+func (c *Cache) stored(k Key) (Entry, bool) {
 	raw, _, err := c.store.Record(k.Record())
-	if err != nil || json.Unmarshal(raw, &e) != nil {
+	if err != nil {
 		return Entry{}, false
 	}
-	return c.withPlausibleAge(e), true
+	e, ok := Parse(k, raw)
+	return c.withPlausibleAge(e), ok
 }
 
 // StoredKeys returns the keys of all local records of the given kinds. List records are not supported.
@@ -158,40 +159,39 @@ func (c *Cache) Set(k Key, e Entry) Entry {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 
-	if now := time.Now(); e.At.After(now) { // a future timestamp from another host would block later entries
-		e.At = now
+	if now := time.Now(); e.at.After(now) { // a future timestamp from another host would block later entries
+		e.at = now
 	}
 
 	before, known := c.Get(k)
 	if e.Compare(before) < 0 && !e.outdates(before) && !e.isSameRecord(before) {
-		return c.StampAfter(e, Entry{})
+		return c.stampAfter(e, Entry{})
 	}
 	if k.IsRepoLink() && repeatsRepoLink(e, before) {
-		e.Stamp = before.Stamp
-		return e
+		return e.withStamp(before.stamp)
 	}
 
-	if e.Stamp == 0 && k.Kind == tracker.ResolveTag && !e.AgreesWith(before) {
-		for _, old := range c.Classes(k.Repo, k.Ref.Tag) { // GetForOutage and newest compare across classes
-			if old.At.Before(e.At) {
-				e = c.StampAfter(e, old)
+	if e.stamp == 0 && k.Kind == tracker.ResolveTag && !e.AgreesWith(before) {
+		for _, old := range c.Classes(k.Repo, k.Ref.Tag) { // callers compare the entries of all classes
+			if old.at.Before(e.at) {
+				e = c.stampAfter(e, old)
 			}
 		}
 	}
-	if !e.Expired { // marking an entry as stale or expired keeps its stamp
-		e = c.StampAfter(e, before)
+	if !e.expired { // marking an entry as stale or expired keeps its stamp
+		e = c.stampAfter(e, before)
 	}
 
-	if _, isTombstone := c.tombstones.Get(k); e.Gone && (!known || isTombstone) {
+	if _, isTombstone := c.tombstones.Get(k); e.IsGone() && (!known || isTombstone) {
 		c.tombstones.Set(k, e)
 	} else {
 		c.put(k, e)
 	}
 
 	switch {
-	case k.Kind == tracker.StatBlob && e.Private && !e.Gone:
+	case k.Kind == tracker.StatBlob && e.IsPrivate():
 		c.put(PrivateBlobKey(k.Ref.Digest), e)
-	case k.Kind == tracker.ResolveTag && e.Gone:
+	case k.Kind == tracker.ResolveTag && e.IsGone():
 		c.invalidateOtherClasses(k, e)
 	case k.Kind == tracker.ResolveTag && e.Digest != before.Digest:
 		c.moveOtherClasses(k, before, e)
@@ -201,8 +201,8 @@ func (c *Cache) Set(k Key, e Entry) Entry {
 
 // repeatsRepoLink reports whether writing the repository link e would only duplicate a recent write.
 func repeatsRepoLink(e, before Entry) bool {
-	elapsed := max(e.At.Sub(before.At), e.StampTime().Sub(before.StampTime()))
-	return e.AgreesWith(before) && !e.Expired && !before.Expired && elapsed < repoLinkRewriteInterval
+	elapsed := max(e.at.Sub(before.at), e.StampTime().Sub(before.StampTime()))
+	return e.AgreesWith(before) && !e.expired && !before.expired && elapsed < repoLinkRewriteInterval
 }
 
 // invalidateOtherClasses is called when the upstream rejects a request for the tag k. It invalidates the tag's older
@@ -215,9 +215,9 @@ func repeatsRepoLink(e, before Entry) bool {
 //   - The entry's class accepts a media type that the rejected request did not.
 func (c *Cache) invalidateOtherClasses(k Key, gone Entry) {
 	for other, old := range c.Classes(k.Repo, k.Ref.Tag) {
-		hadAccess := gone.IsGoneWithCredentials() || !old.Private || old.Shared
-		if hadAccess && k.AcceptsAll(other.Class) && !old.Gone && gone.outdates(old) {
-			c.put(other, c.StampAfter(gone, old))
+		hadAccess := gone.IsGoneForAll() || !old.access.Private || old.access.Shared
+		if hadAccess && k.AcceptsAll(other.Class) && !old.IsGone() && gone.outdates(old) {
+			c.put(other, c.stampAfter(gone, old))
 		}
 	}
 }
@@ -226,7 +226,7 @@ func (c *Cache) invalidateOtherClasses(k Key, gone Entry) {
 // digest, so that no client is served the old digest.
 func (c *Cache) moveOtherClasses(k Key, before, now Entry) {
 	for other, old := range c.Classes(k.Repo, k.Ref.Tag) {
-		if (old.Gone && !old.IsFromPin()) || old.Digest == now.Digest || !now.outdates(old) {
+		if (old.IsGone() && old.kind != Pinned) || old.Digest == now.Digest || !now.outdates(old) {
 			continue
 		}
 
@@ -236,17 +236,14 @@ func (c *Cache) moveOtherClasses(k Key, before, now Entry) {
 		hasMoved := old.Digest == before.Digest || sameType || (suitsOther && k.Accepts(old.MediaType))
 		switch {
 		case hasMoved && suitsOther:
-			old = c.StampAfter(now, old)
+			old = c.stampAfter(now, old)
 		case hasMoved:
-			moved := GoneEntry(TagMoved, now.At)
-			moved.Stamp = now.Stamp
-			old = c.StampAfter(moved, old)
+			old = c.stampAfter(NewWithdrawn(now.at).AsOf(now), old)
 		case before.Digest.IsZero():
 			continue
 		}
 
-		old.Expired = true
-		c.put(other, old)
+		c.put(other, old.expire())
 	}
 }
 
@@ -257,18 +254,18 @@ func (c *Cache) KeepLink(k Key, makePrivate bool) bool {
 	defer c.mu.Unlock()
 
 	e, ok := c.Get(k)
-	if !ok || e.Gone {
+	if !ok || e.IsGone() {
 		return ok
 	}
 
 	switch {
 	case !c.cfg.Server:
-	case makePrivate && !e.Private: // stay below any server's new confirmation that the link is public
-		e.Stamp += 2
+	case makePrivate && e.IsPublic(): // stay below any server's new confirmation that the link is public
+		e = e.withStamp(e.stamp + 2)
 	default:
-		e.Stamp = max(e.Stamp+2, time.Now().UnixNano())
+		e = e.withStamp(max(e.stamp+2, time.Now().UnixNano()))
 	}
-	e.Private = e.Private || makePrivate
+	e.access.Private = e.access.Private || makePrivate
 	c.put(k, e)
 	return true
 }
@@ -284,18 +281,18 @@ func (c *Cache) PersistBlobLink(k Key) {
 	defer c.mu.Unlock()
 
 	e, ok := c.Get(k)
-	if !ok || e.Gone {
+	if !ok || e.IsGone() {
 		return
 	}
 
-	if e.Private { // isWeakClaim needs this record after a restart (P6)
+	if e.IsPrivate() { // isWeakClaim needs this record after a restart (P6)
 		c.write(PrivateBlobKey(k.Ref.Digest), e, time.Now())
 	}
 	c.write(k, e, time.Now())
 }
 
-// Replace stores e for k with its own stamp, regardless of the current entry.
-func (c *Cache) Replace(k Key, e Entry) {
+// replace stores e for k with its own stamp, regardless of the current entry.
+func (c *Cache) replace(k Key, e Entry) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.put(k, e)
@@ -319,7 +316,7 @@ func (c *Cache) write(k Key, e Entry, storedAt time.Time) {
 	}
 
 	kind, key := k.Record()
-	raw, err := json.Marshal(e)
+	raw, err := json.Marshal(e.encode())
 	if err == nil {
 		err = c.store.PutRecordAt(kind, key, raw, storedAt, time.Time{})
 	}
@@ -336,8 +333,8 @@ func (c *Cache) Remove(k Key) {
 	defer c.mu.Unlock()
 
 	if e, ok := c.Get(k); ok && c.cfg.Server && c.isCopied(k) {
-		if !e.Removed {
-			c.put(k, Entry{Gone: true, Private: true, Removed: true, At: e.At, Stamp: e.StampTime().UnixNano() + 1})
+		if e.kind != Removed {
+			c.put(k, Entry{kind: Removed, at: e.at}.withStamp(e.StampTime().UnixNano()+1))
 		}
 		return
 	}

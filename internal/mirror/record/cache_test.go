@@ -34,7 +34,8 @@ func entryOf(content string, age time.Duration) Entry {
 	return Entry{
 		Digest:    oci.FromBytes(oci.SHA256, []byte(content)),
 		MediaType: oci.MediaTypeOCIManifest,
-		At:        time.Now().Add(-age),
+		kind:      Found,
+		at:        time.Now().Add(-age),
 	}
 }
 

@@ -30,7 +30,7 @@ func (c *Cache) RecordsSince(cursor uint64) (records iter.Seq[tracker.Record], n
 			}
 
 			response := e.ForPeer()
-			response.Age = max(0, requestedAt.Sub(e.At))
+			response.Age = max(0, requestedAt.Sub(e.at))
 			if !yield(tracker.Record{Query: k.Query(), Response: response}) {
 				return
 			}
@@ -43,7 +43,7 @@ func (c *Cache) KeepCopy(r tracker.Record, requestedAt time.Time) {
 	c.copying.Lock()
 	defer c.copying.Unlock()
 	if k, err := KeyOf(r.Query); err == nil && c.isCopied(k) {
-		c.SetCopy(k, FromPeer(r.Response, requestedAt))
+		c.SetCopy(k, FromPeer(k, r.Response, requestedAt))
 	}
 }
 
@@ -66,21 +66,21 @@ func (c *Cache) SetCopy(k Key, e Entry) {
 		return
 	}
 
-	e.Expired = true
-	isFreshLink := k.IsRepoLink() && !known.Gone && !known.Expired && time.Since(known.At) < MaxTTL
+	e = e.expire()
+	isFreshLink := k.IsRepoLink() && !known.IsGone() && !known.expired && time.Since(known.at) < MaxTTL
 	if isFreshLink && e.AgreesWith(known) { // adopt only the stamp, to avoid an unnecessary upstream request
-		known.Stamp = max(known.Stamp, e.Stamp)
-		e = known
+		e = known.withStamp(max(known.stamp, e.stamp))
 	}
 
 	// A wrong clock can make either time too late, which would let the copy displace newer records.
-	c.write(k, e, slices.MinFunc([]time.Time{e.At, e.StampTime()}, time.Time.Compare))
+	c.write(k, e, slices.MinFunc([]time.Time{e.at, e.StampTime()}, time.Time.Compare))
 }
 
 // supersedes reports whether an entry copied from another server should replace the current entry for k.
 func supersedes(k Key, copied, known Entry) bool {
-	needsCreds := known.Private && !known.Shared && !known.Removed && !IsFromWarm(k, known)
-	if needsCreds && copied.IsAnonymousRejection() {
+	needsCreds := known.IsPrivate() && !known.access.Shared && known.kind != Warmed
+	appliesToAll := known.kind == Withdrawn || known.kind == Pinned
+	if (needsCreds || appliesToAll) && copied.IsAnonymousRejection() {
 		return false
 	}
 	return copied.Compare(known) > 0 && !copied.isSameRecord(known)

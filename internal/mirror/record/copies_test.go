@@ -15,7 +15,7 @@ func TestCopiedEntryOverridesOnlyOlderLocalEntry(t *testing.T) {
 	k := tagKey("latest")
 	want := func(when string, e Entry, expired bool) {
 		t.Helper()
-		if got, _ := c.Get(k); got.Digest != e.Digest || got.Expired != expired {
+		if got, _ := c.Get(k); got.Digest != e.Digest || got.expired != expired {
 			t.Errorf("cached entry after %s = %+v; want digest %s and Expired = %v", when, got, e.Digest, expired)
 		}
 	}
@@ -25,11 +25,11 @@ func TestCopiedEntryOverridesOnlyOlderLocalEntry(t *testing.T) {
 	latest := entryOf("latest", time.Second)
 	own = c.Set(k, own)
 
-	c.SetCopy(k, Entry{Digest: moved.Digest, At: own.At})
+	c.SetCopy(k, NewFound(moved.Content, Access{}, own.at))
 	want("copying an entry of the same age", own, false)
 
 	duplicate := own
-	duplicate.At = own.At.Add(time.Millisecond)
+	duplicate.at = own.at.Add(time.Millisecond)
 	c.SetCopy(k, duplicate)
 	want("copying a duplicate of the local entry", own, false)
 
@@ -69,7 +69,7 @@ func TestRecordsSinceReturnsOnlyNewRecords(t *testing.T) {
 	c.SetCopy(tagKey("later-copy"), e)
 	c.Set(BlobKey(oci.Repository{Upstream: "farm.internal", Path: "app"}, e.Digest), e)
 	c.Set(ReferrersKey(tagKey("own").Repo, e.Digest, ""), e)
-	c.Set(tagKey("typo"), GoneEntry(RejectedAnonymous, time.Now()))
+	c.Set(tagKey("typo"), NewDenied(time.Now()))
 	c.Set(tagKey("new"), e)
 	cursor = want(cursor, "new")
 	want(cursor)
@@ -87,10 +87,10 @@ func TestRecordsSinceReturnsOnlyNewRecords(t *testing.T) {
 func TestCopiedEntryIsIgnoredIfRedundant(t *testing.T) {
 	tag := tagKey("latest")
 	private := entryOf("1", time.Minute)
-	private.Private = true
+	private.access.Private = true
 	private.MediaType = oci.MediaTypeOCIManifest
 
-	if supersedes(tag, GoneEntry(RejectedAnonymous, time.Now()), private) {
+	if supersedes(tag, NewDenied(time.Now()), private) {
 		t.Error("copied rejection of an anonymous request replaced a private tag's entry; want the entry kept")
 	}
 
@@ -99,8 +99,8 @@ func TestCopiedEntryIsIgnoredIfRedundant(t *testing.T) {
 	own := c.Set(link, entryOf("1", 30*time.Minute))
 	copied := stamped("1", 0, 0)
 	c.SetCopy(link, copied)
-	if got, _ := c.Get(link); got.Expired || !got.At.Equal(own.At) || got.Stamp != copied.Stamp {
-		t.Errorf("fresh link after copying an equivalent link = %+v; want %+v with stamp %d", got, own, copied.Stamp)
+	if got, _ := c.Get(link); got.expired || !got.at.Equal(own.at) || got.stamp != copied.stamp {
+		t.Errorf("fresh link after copying an equivalent link = %+v; want %+v with stamp %d", got, own, copied.stamp)
 	}
 }
 
@@ -111,7 +111,7 @@ func TestCopiedBlobLinkIsNotSavedAfterRemoval(t *testing.T) {
 	k := BlobKey(testRepo, e.Digest)
 
 	for range 5000 {
-		e.Stamp += 2
+		e.stamp += 2
 		c.SetCopy(k, e)
 		c.store.DropRecord(k.Record())
 		var group sync.WaitGroup
@@ -119,7 +119,7 @@ func TestCopiedBlobLinkIsNotSavedAfterRemoval(t *testing.T) {
 		group.Go(func() { c.PersistBlobLink(k) })
 		group.Wait()
 
-		if got, _ := c.Get(k); !got.Removed {
+		if got, _ := c.Get(k); got.kind != Removed {
 			t.Fatalf("cached entry after a concurrent save and removal = %+v; want a removal mark", got)
 		}
 	}

@@ -25,36 +25,53 @@ func TestEntryKeepsStoredAndPeerFormats(t *testing.T) {
 	tag := record.ManifestKey(repo, oci.Reference{Tag: "1"}, nil)
 
 	for name, tc := range map[string]struct {
+		kind     record.Kind
 		key      record.Key
 		response tracker.Response
 		fields   string // the JSON fields before the time
 	}{
 		"public": {
-			tag, tracker.Response{Digest: d, MediaType: "a/b", Size: 2, Stamp: 7},
+			record.Found, tag, tracker.Response{Digest: d, MediaType: "a/b", Size: 2, Stamp: 7},
 			hasD + `"media_type":"a/b","size":2,`,
 		},
 		"shared": {
-			record.BlobKey(repo, d), tracker.Response{Digest: d, Size: -1, Private: true, Shared: true, Stamp: 7},
+			record.Found, record.BlobKey(repo, d),
+			tracker.Response{Digest: d, Size: -1, Private: true, Shared: true, Stamp: 7},
 			hasD + `"size":-1,"private":true,"shared":true,`,
 		},
 		"list": {
-			record.ReferrersKey(repo, d, ""),
+			record.Found, record.ReferrersKey(repo, d, ""),
 			tracker.Response{Body: []byte("{}"), LinkHeader: "more", Filtered: true, Stamp: 7},
 			`"body":"e30=","next":"more","filtered":true,`,
 		},
-		"warmed": {tag, tracker.Response{Digest: d, Private: true, Stamp: 7}, hasD + `"private":true,`},
-		"reinstated": {
-			record.BlobKey(repo, d), tracker.Response{Digest: d, Private: true, Stamp: 1}, hasD + `"private":true,`,
+		"warmed": {
+			record.Warmed, tag, tracker.Response{Digest: d, Private: true, Stamp: 7},
+			hasD + `"private":true,`,
 		},
-		"denied":    {tag, tracker.Response{Gone: true, Stamp: 7}, `"gone":true,`},
-		"missing":   {tag, tracker.Response{Gone: true, Missing: true, Stamp: 7}, `"gone":true,"missing":true,`},
-		"withdrawn": {tag, tracker.Response{Gone: true, Private: true, Stamp: 7}, `"private":true,"gone":true,`},
+		"reinstated": {
+			record.Reinstated, record.BlobKey(repo, d),
+			tracker.Response{Digest: d, Private: true, Stamp: 1},
+			hasD + `"private":true,`,
+		},
+		"denied": {
+			record.Denied, tag, tracker.Response{Gone: true, Stamp: 7},
+			`"gone":true,`,
+		},
+		"missing": {
+			record.Missing, tag, tracker.Response{Gone: true, Missing: true, Stamp: 7},
+			`"gone":true,"missing":true,`,
+		},
+		"withdrawn": {
+			record.Withdrawn, tag, tracker.Response{Gone: true, Private: true, Stamp: 7},
+			`"private":true,"gone":true,`,
+		},
 		"removed": {
-			tag, tracker.Response{Gone: true, Private: true, Removed: true, Stamp: 7},
+			record.Removed, tag, tracker.Response{Gone: true, Private: true, Removed: true, Stamp: 7},
 			`"private":true,"gone":true,"removed":true,`,
 		},
 		"pinned": {
-			tag, tracker.Response{Digest: d, Gone: true, Private: true, Stamp: 7}, hasD + `"private":true,"gone":true,`,
+			record.Pinned, tag, tracker.Response{Digest: d, Gone: true, Private: true, Stamp: 7},
+			hasD + `"private":true,"gone":true,`,
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -66,7 +83,7 @@ func TestEntryKeepsStoredAndPeerFormats(t *testing.T) {
 				}
 				defer func() { _ = store.Close() }()
 
-				e := record.FromPeer(tc.response, time.Now().UTC())
+				e := record.FromPeer(tc.key, tc.response, time.Now().UTC())
 				record.NewCache(record.Config{}, store, log).SetCopy(tc.key, e)
 
 				raw, _, err := store.Record(tc.key.Record())
@@ -77,6 +94,9 @@ func TestEntryKeepsStoredAndPeerFormats(t *testing.T) {
 				}
 
 				e, _ = record.NewCache(record.Config{}, store, log).Get(tc.key)
+				if e.Kind() != tc.kind {
+					t.Errorf("Kind() after a restart = %d; want %d", e.Kind(), tc.kind)
+				}
 				if got := e.ForPeer(); !reflect.DeepEqual(got, tc.response) {
 					t.Errorf("ForPeer() after a restart = %+v; want %+v", got, tc.response)
 				}

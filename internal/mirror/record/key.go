@@ -85,7 +85,7 @@ func (k Key) Query() tracker.Query {
 }
 
 // IsRepoLink reports whether k identifies a repository link, which records that a repository contains a digest. Only
-// the Private flag of a link can change.
+// the access of a link can change.
 func (k Key) IsRepoLink() bool {
 	return k.Kind == tracker.GetManifest || k.Kind == tracker.StatBlob
 }

@@ -9,15 +9,15 @@ import (
 // stamped returns an entry from a server whose clock is ahead by the given duration.
 func stamped(content string, age, ahead time.Duration) Entry {
 	e := entryOf(content, age)
-	e.Stamp = e.At.Add(ahead).UnixNano()
+	e.stamp = e.at.Add(ahead).UnixNano()
 	return e
 }
 
 func TestStampRisesOnlyOnChange(t *testing.T) {
 	old := stamped("1", time.Minute, time.Hour)
 	stale := old
-	stale.Expired = true
-	stale.Private = true
+	stale.expired = true
+	stale.access.Private = true
 
 	for name, c := range map[string]struct {
 		next Entry
@@ -26,15 +26,15 @@ func TestStampRisesOnlyOnChange(t *testing.T) {
 		"confirmed":      {entryOf("1", 0), 0},
 		"stale":          {stale, 0},
 		"moved":          {entryOf("2", 0), 1},
-		"denied":         {GoneEntry(RejectedAnonymous, time.Now()), 1},
+		"denied":         {NewDenied(time.Now()), 1},
 		"relayed":        {stamped("2", 0, 0), 1},
 		"relayed slowly": {stamped("0", time.Minute-100*time.Millisecond, 0), 0},
 	} {
 		cache := newCache(t, true)
 		cache.SetCopy(tagKey("latest"), old)
 		cache.Set(tagKey("latest"), c.next)
-		if got, _ := cache.Get(tagKey("latest")); got.Stamp-old.Stamp != c.want {
-			t.Errorf("%s: stamp rose by %d; want %d", name, got.Stamp-old.Stamp, c.want)
+		if got, _ := cache.Get(tagKey("latest")); got.stamp-old.stamp != c.want {
+			t.Errorf("%s: stamp rose by %d; want %d", name, got.stamp-old.stamp, c.want)
 		}
 	}
 }
@@ -44,7 +44,7 @@ func TestStampRisesOnlyOnChange(t *testing.T) {
 func TestStampSurvivesClockStep(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		for wantAge, future := range map[time.Duration]Entry{
-			0:             GoneEntry(Forbidden, time.Now().Add(time.Hour)),
+			0:             NewWithdrawn(time.Now().Add(time.Hour)),
 			time.Hour:     stamped("1", -time.Hour, 0),
 			2 * time.Hour: entryOf("1", -time.Hour),
 		} {
@@ -60,8 +60,8 @@ func TestStampSurvivesClockStep(t *testing.T) {
 			c.put(k, future)
 			poll()
 			for _, cache := range []*Cache{c, peer} {
-				if got, _ := cache.Get(k); !got.Expired || time.Since(got.At) != wantAge || got.Stamp != future.Stamp {
-					t.Errorf("entry = %+v; want it expired, with age %v and stamp %d", got, wantAge, future.Stamp)
+				if got, _ := cache.Get(k); !got.expired || time.Since(got.at) != wantAge || got.stamp != future.stamp {
+					t.Errorf("entry = %+v; want it expired, with age %v and stamp %d", got, wantAge, future.stamp)
 				}
 			}
 
