@@ -3,7 +3,10 @@ package rollout
 import (
 	"errors"
 	"fmt"
+	"slices"
 	"testing"
+	"testing/synctest"
+	"time"
 
 	"github.com/hashicorp/raft"
 
@@ -82,4 +85,34 @@ func TestJoinHostsCoversBothSelectors(t *testing.T) {
 			t.Errorf("joinHosts(%q, %q) = %q; want %q", c[0], c[1], got, c[2])
 		}
 	}
+}
+
+// Removals never expire, so the plan must drop the oldest ones to leave room for warm-up jobs (P4).
+func TestRecordRemovalDropsOldest(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		catalog := state.NewMachine()
+		digest := func(i int) oci.Digest { return oci.FromBytes(oci.SHA256, fmt.Append(nil, i)) }
+		var parts []oci.Digest
+		for i := range 1000 {
+			parts = append(parts, digest(-1-i))
+		}
+
+		index := uint64(0)
+		for i := range 10 {
+			image := oci.Image{Repository: oci.Repository{Upstream: oci.DockerHub, Path: "a/b"}, Digest: digest(i)}
+			for _, do := range recordRemoval(catalog.View(), image, parts) {
+				index++
+				catalog.Apply(&raft.Log{Index: index, Data: state.Command{Do: do}.Marshal()})
+			}
+			time.Sleep(time.Second)
+		}
+
+		var got []oci.Digest
+		for _, r := range parsePlan(state.Plan{Warms: slices.Collect(catalog.View().Settings("", ""))}).Removals {
+			got = append(got, r.image.Digest)
+		}
+		if want := []oci.Digest{digest(6), digest(7), digest(8), digest(9)}; !slices.Equal(got, want) {
+			t.Errorf("removals in the plan = %v; want the last four, %v", got, want)
+		}
+	})
 }
