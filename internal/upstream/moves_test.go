@@ -116,7 +116,7 @@ func TestUnmovedRegistryKeepsConnection(t *testing.T) {
 
 				dials, requests := r.count("dial "+registryHost), r.count("request "+registryHost)
 				if dials > 0 || requests < 17 {
-					t.Errorf("the client sent %d requests and dialled %d times; want at least 17 and 0", requests, dials)
+					t.Errorf("%d requests needed %d new connections; want at least 17 and 0", requests, dials)
 				}
 			})
 		})

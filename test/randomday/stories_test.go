@@ -52,7 +52,7 @@ func TestModelStories(t *testing.T) {
 			"team/warmed: push; pull; pin; push; warm; unpin; outage; pull served host4; uplink",
 		},
 		"deferred lookup": {
-			"team/outage: push; pull; push; pin v1; revert v1; outage; unpin; uplink; wait; outage; pull served; uplink",
+			"team/late: push; pull; push; pin v1; revert v1; outage; unpin; uplink; wait; outage; pull served; uplink",
 			"team/blocked: push; pull; push; pin v2; revert v1; block v2; wait; outage; pull served; uplink",
 		},
 		"polled tag": {

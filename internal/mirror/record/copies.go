@@ -62,7 +62,7 @@ func (c *Cache) SetCopy(k Key, e Entry) {
 	defer c.mu.Unlock()
 
 	known, _ := c.Get(k)
-	if !supersedes(k, e, known) {
+	if !supersedes(e, known) {
 		return
 	}
 
@@ -76,8 +76,8 @@ func (c *Cache) SetCopy(k Key, e Entry) {
 	c.write(k, e, slices.MinFunc([]time.Time{e.at, e.StampTime()}, time.Time.Compare))
 }
 
-// supersedes reports whether an entry copied from another server should replace the current entry for k.
-func supersedes(k Key, copied, known Entry) bool {
+// supersedes reports whether an entry copied from another server should replace the known entry.
+func supersedes(copied, known Entry) bool {
 	needsCreds := known.IsPrivate() && !known.access.Shared && known.kind != Warmed
 	appliesToAll := known.kind == Withdrawn || known.kind == Pinned
 	if (needsCreds || appliesToAll) && copied.IsAnonymousRejection() {

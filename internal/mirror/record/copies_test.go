@@ -90,7 +90,7 @@ func TestCopiedEntryIsIgnoredIfRedundant(t *testing.T) {
 	private.access.Private = true
 	private.MediaType = oci.MediaTypeOCIManifest
 
-	if supersedes(tag, NewDenied(time.Now()), private) {
+	if supersedes(NewDenied(time.Now()), private) {
 		t.Error("copied rejection of an anonymous request replaced a private tag's entry; want the entry kept")
 	}
 

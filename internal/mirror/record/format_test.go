@@ -31,7 +31,8 @@ func TestEntryKeepsStoredAndPeerFormats(t *testing.T) {
 		fields   string // the JSON fields before the time
 	}{
 		"public": {
-			record.Found, tag, tracker.Response{Digest: d, MediaType: "a/b", Size: 2, Stamp: 7},
+			record.Found, tag,
+			tracker.Response{Digest: d, MediaType: "a/b", Size: 2, Stamp: 7},
 			hasD + `"media_type":"a/b","size":2,`,
 		},
 		"shared": {
@@ -45,7 +46,8 @@ func TestEntryKeepsStoredAndPeerFormats(t *testing.T) {
 			`"body":"e30=","next":"more","filtered":true,`,
 		},
 		"warmed": {
-			record.Warmed, tag, tracker.Response{Digest: d, Private: true, Stamp: 7},
+			record.Warmed, tag,
+			tracker.Response{Digest: d, Private: true, Stamp: 7},
 			hasD + `"private":true,`,
 		},
 		"reinstated": {
@@ -54,23 +56,28 @@ func TestEntryKeepsStoredAndPeerFormats(t *testing.T) {
 			hasD + `"private":true,`,
 		},
 		"denied": {
-			record.Denied, tag, tracker.Response{Gone: true, Stamp: 7},
+			record.Denied, tag,
+			tracker.Response{Gone: true, Stamp: 7},
 			`"gone":true,`,
 		},
 		"missing": {
-			record.Missing, tag, tracker.Response{Gone: true, Missing: true, Stamp: 7},
+			record.Missing, tag,
+			tracker.Response{Gone: true, Missing: true, Stamp: 7},
 			`"gone":true,"missing":true,`,
 		},
 		"withdrawn": {
-			record.Withdrawn, tag, tracker.Response{Gone: true, Private: true, Stamp: 7},
+			record.Withdrawn, tag,
+			tracker.Response{Gone: true, Private: true, Stamp: 7},
 			`"private":true,"gone":true,`,
 		},
 		"removed": {
-			record.Removed, tag, tracker.Response{Gone: true, Private: true, Removed: true, Stamp: 7},
+			record.Removed, tag,
+			tracker.Response{Gone: true, Private: true, Removed: true, Stamp: 7},
 			`"private":true,"gone":true,"removed":true,`,
 		},
 		"pinned": {
-			record.Pinned, tag, tracker.Response{Digest: d, Gone: true, Private: true, Stamp: 7},
+			record.Pinned, tag,
+			tracker.Response{Digest: d, Gone: true, Private: true, Stamp: 7},
 			hasD + `"private":true,"gone":true,`,
 		},
 	} {

@@ -30,10 +30,12 @@ func ManifestKey(repo oci.Repository, ref oci.Reference, accept []string) Key {
 	return DigestKey(repo, ref.Digest)
 }
 
+// DigestKey returns the key of the link between repo and the manifest d.
 func DigestKey(repo oci.Repository, d oci.Digest) Key {
 	return Key{Kind: tracker.GetManifest, Repo: repo, Ref: oci.Reference{Digest: d}}
 }
 
+// BlobKey returns the key of the link between repo and the blob d.
 func BlobKey(repo oci.Repository, d oci.Digest) Key {
 	return Key{Kind: tracker.StatBlob, Repo: repo, Ref: oci.Reference{Digest: d}}
 }
@@ -43,6 +45,7 @@ func PrivateBlobKey(d oci.Digest) Key {
 	return BlobKey(oci.Repository{Upstream: "pullonce.invalid", Path: "private"}, d)
 }
 
+// ReferrersKey returns the key of the list of manifests whose subject is d. artifactType may be empty.
 func ReferrersKey(repo oci.Repository, d oci.Digest, artifactType string) Key {
 	return Key{Kind: tracker.ListReferrers, Repo: repo, Ref: oci.Reference{Digest: d}, Last: artifactType}
 }
@@ -73,6 +76,7 @@ func KeyOf(q tracker.Query) (Key, error) {
 	return k, nil
 }
 
+// Query is the inverse of KeyOf.
 func (k Key) Query() tracker.Query {
 	return tracker.Query{
 		Kind:       k.Kind,
@@ -90,6 +94,7 @@ func (k Key) IsRepoLink() bool {
 	return k.Kind == tracker.GetManifest || k.Kind == tracker.StatBlob
 }
 
+// IsList reports whether k identifies a list of tags or referrers.
 func (k Key) IsList() bool { return k.Kind == tracker.ListTags || k.Kind == tracker.ListReferrers }
 
 // Record kinds used for entries in the store.
@@ -167,6 +172,7 @@ func AcceptClass(accept []string) int {
 	return class
 }
 
+// Accepts reports whether k's client class accepts mediaType.
 func (k Key) Accepts(mediaType string) bool {
 	return k.AcceptsAll(AcceptClass([]string{mediaType}))
 }
