@@ -23,6 +23,8 @@ func TestStatusReportsEngineCoverage(t *testing.T) {
 	docker := fstest.MapFS{
 		"run/docker.sock":        {},
 		"etc/docker/daemon.json": text(`{"registry-mirrors": ["http://127.0.0.1:5000"]}`),
+
+		"etc/docker/certs.d/_default/hosts.toml": text("[host.'https://127.0.0.1:0']\ncapabilities = ['resolve']"),
 	}
 	const hubEntry = "[[registry]]\nlocation = 'docker.io'\n"
 	const hubOnly = "Docker is set up to use the farm only for public Docker Hub images."
