@@ -41,6 +41,27 @@ func TestHandOverFailsWithQuarantinedLastCopy(t *testing.T) {
 	})
 }
 
+// Keeping the server cannot bring back a blob that is damaged in the same place everywhere.
+func TestHandOverIgnoresUnmendableBlob(t *testing.T) {
+	withFarm(t, 3, nil, func(t *testing.T, f *farm) {
+		n := f.node("s1")
+		d := n.push(1, 100)
+		time.Sleep(time.Minute)
+		for _, name := range []string{"s1", "s2", "s3"} {
+			f.node(name).overwrite(d, 100)
+		}
+		for _, name := range []string{"s1", "s2", "s3"} {
+			f.node(name).quarantine(d, 100)
+		}
+		time.Sleep(time.Minute)
+
+		n.announce(member.Draining)
+		if err := n.HandOver(t.Context()); err != nil {
+			t.Errorf("HandOver with a blob that no server can mend = %v; want nil", err)
+		}
+	})
+}
+
 func TestHandOverIgnoresQuarantinedSpareCopy(t *testing.T) {
 	withFarm(t, 3, nil, func(t *testing.T, f *farm) {
 		n := f.node("s1")

@@ -127,7 +127,14 @@ func (r *Replicator) mayRecover(d oci.Digest) bool {
 	}
 
 	hasOthers := slices.ContainsFunc(r.roster.servers(), func(s *server) bool { return !s.isSelf })
-	return hasOthers && !(*r.unmendable.Load())[d].Equal(since)
+	return hasOthers && !r.isUnmendable(d)
+}
+
+// isUnmendable reports whether this server's copy of d is damaged, and a mend has failed although all servers
+// responded.
+func (r *Replicator) isUnmendable(d oci.Digest) bool {
+	since, isCorrupt := r.local.store.HiddenSince(d)
+	return isCorrupt && (*r.unmendable.Load())[d].Equal(since)
 }
 
 // mayRecoverOn is like mayRecover, but for any server. It returns true if in doubt.

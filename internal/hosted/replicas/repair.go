@@ -306,7 +306,8 @@ func (r *Replicator) verifyBeforeHandOver(ctx context.Context, blobs []oci.Diges
 }
 
 // neededBlobs returns the hosted blobs on this server that are not eligible for garbage collection. It includes
-// quarantined blobs. They cannot be sent, but may be the last copy, so other servers must confirm their replicas.
+// quarantined blobs, unless they are beyond repair. They cannot be sent, but may be the last copy, so other servers
+// must confirm their replicas.
 func (r *Replicator) neededBlobs() []oci.Digest {
 	content := r.catalog.Local()
 	since := time.Now().Add(-r.cfg.Grace)
@@ -322,7 +323,7 @@ func (r *Replicator) neededBlobs() []oci.Digest {
 		return true
 	})
 	r.local.store.EachQuarantined(func(d oci.Digest, _ int64) bool {
-		if mayBeListed(d) {
+		if mayBeListed(d) && !r.isUnmendable(d) {
 			needed = append(needed, d)
 		}
 		return true
