@@ -37,9 +37,11 @@ func bannerText(name, address string, cfg node.Config) string {
 
   docker pull %s/library/alpine
 
-To use it as Docker's registry mirror, run sudo p2pctl setup docker, or edit two
-files. First, create /etc/docker/certs.d/docker.io/hosts.toml. Without this file,
-the mirror stops Docker 28 and later from verifying Docker Hub's certificate.
+To use it as Docker's registry mirror, run sudo p2pctl setup docker.
+
+If Docker has no other mirrors, insecure registries or custom CAs, you can edit
+three files instead. Without the first two, the mirror weakens the certificate
+checks of Docker 28 and later. Create /etc/docker/certs.d/docker.io/hosts.toml:
 
   [host."http://%[1]s"]
   capabilities = ["pull", "resolve"]
@@ -47,13 +49,17 @@ the mirror stops Docker 28 and later from verifying Docker Hub's certificate.
   capabilities = ["push"]
   [host."http://%[1]s/v2"]
 
-Next, add this to /etc/docker/daemon.json:
+Next, create /etc/docker/certs.d/_default/hosts.toml:
+
+  [host."https://127.0.0.1:0"]
+  capabilities = ["resolve"]
+
+Finally, add this to /etc/docker/daemon.json:
 
   { "registry-mirrors": ["http://%[1]s"] }
 
 Then reload Docker (systemctl reload docker) and pull images as usual.
 On Docker 29.0 to 29.2, restart it instead: a reload breaks new containers.
-If Docker has other mirrors or a custom CA for Docker Hub, use p2pctl setup.
 
 `, address)
 	}

@@ -15,6 +15,7 @@ func TestBannerExplainsHowToUseRegistry(t *testing.T) {
 		"To try it without changing Docker:\n\n  docker pull 127.0.0.1:5000/library/alpine\n",
 		`{ "registry-mirrors": ["http://127.0.0.1:5000"] }`, "P2PD_UPSTREAMS=",
 		"certs.d/docker.io/hosts.toml", `[host."http://127.0.0.1:5000/v2"]`,
+		"certs.d/_default/hosts.toml", `[host."https://127.0.0.1:0"]`,
 	} {
 		if !strings.Contains(text, want) {
 			t.Errorf("banner does not contain %q:\n%s", want, text)

@@ -50,7 +50,8 @@ const snapDaemonFile = "/var/snap/docker/current/config/daemon.json"
 
 const (
 	snapCertsDir      = "/var/snap/docker/current/etc/docker/certs.d"
-	snapHubFileAdvice = "create " + snapCertsDir + `/docker.io/hosts.toml as shown under "Docker" in engines.md`
+	snapHubFileAdvice = "create " + snapCertsDir + `/docker.io/hosts.toml and _default/hosts.toml as shown under ` +
+		`"Docker" in engines.md`
 )
 
 var errSnap = errors.New("only Docker Hub mirroring is supported when Docker is installed as a snap")
