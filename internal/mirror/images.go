@@ -113,6 +113,17 @@ func (c Images) Current(ctx context.Context, repo oci.Repository, tag string) (o
 	return c.m.backendFor(ctx, record.ManifestKey(repo, oci.Reference{Tag: tag}, nil)).currentDigest(ctx)
 }
 
+// RecordTag is like Current, but reports only whether this node's record for outages now matches the upstream's
+// response. It returns true for a hosted or imported tag, which needs no such record.
+func (c Images) RecordTag(ctx context.Context, repo oci.Repository, tag string) bool {
+	src, hasUpstream := c.m.backendFor(ctx, record.ManifestKey(repo, oci.Reference{Tag: tag}, nil)).(upstreamBackend)
+	if !hasUpstream {
+		return true
+	}
+	_, isRecorded, _ := src.poll(ctx)
+	return isRecorded
+}
+
 // LastKnown returns the latest digest that this node has cached for a tag, and the age of the entry. It returns the
 // zero digest if there is no entry or the tag has since been deleted.
 //

@@ -35,10 +35,10 @@ func (n *resolver) latestAndPoll(ctx context.Context, k cacheKey, r requestAuth)
 }
 
 // recordPoll stores the result of a poll of the tag k. found is zero if the poll failed with err. anonymousErr is the
-// error of its attempt without credentials.
-func (n *resolver) recordPoll(ctx context.Context, k cacheKey, found oci.Descriptor, anonymousErr, err error) {
+// error of its attempt without credentials. It reports whether it has stored the result, or had already stored it.
+func (n *resolver) recordPoll(ctx context.Context, k cacheKey, found oci.Descriptor, anonymousErr, err error) bool {
 	if !n.cfg.Server {
-		return
+		return false
 	}
 
 	isRejection := func(err error) bool { // a 403 may apply only to this host
@@ -55,7 +55,7 @@ func (n *resolver) recordPoll(ctx context.Context, k cacheKey, found oci.Descrip
 	case isRejection(err):
 		poll = record.NewDenied(time.Now())
 	default:
-		return
+		return false
 	}
 
 	newest, _, before := n.latestAndPoll(ctx, k, withoutCredentials)
@@ -70,10 +70,10 @@ func (n *resolver) recordPoll(ctx context.Context, k cacheKey, found oci.Descrip
 		return (differs || e.Kind() == record.Pinned) && e.Compare(before) > 0
 	}
 	if poll.AgreesWith(before) && !slices.ContainsFunc(entries, contradicts) {
-		return
+		return true
 	}
 	if !n.permits(withoutCredentials, k.Repo, poll) && n.isInconclusive(ctx, k, cmp.Or(err, anonymousErr)) {
-		return
+		return false
 	}
 
 	entries = append(entries, before)
@@ -81,6 +81,7 @@ func (n *resolver) recordPoll(ctx context.Context, k cacheKey, found oci.Descrip
 		entries = append(entries, record.NewKept(d, since))
 	}
 	n.cache.NotePoll(k, poll, entries)
+	return true
 }
 
 // afterPoll returns the entry that the tag k resolves to in an outage. e is the tag's latest entry, and ok reports

@@ -247,9 +247,15 @@ func (s upstreamBackend) isPublic(ctx context.Context) bool {
 }
 
 func (s upstreamBackend) currentDigest(ctx context.Context) (oci.Digest, error) {
+	d, _, err := s.poll(ctx)
+	return d, err
+}
+
+// poll resolves the tag at the upstream. isRecorded is the result of resolver.recordPoll.
+func (s upstreamBackend) poll(ctx context.Context) (_ oci.Digest, isRecorded bool, _ error) {
 	client, err := s.m.upstreams.client(s.Repo)
 	if err != nil {
-		return oci.Digest{}, err
+		return oci.Digest{}, false, err
 	}
 
 	d, _, anonymousErr := client.As(upstream.Anonymous()).Resolve(ctx, s.Repo.Path, s.Ref.Tag, oci.ManifestTypes())
@@ -260,11 +266,11 @@ func (s upstreamBackend) currentDigest(ctx context.Context) (oci.Digest, error) 
 		isOpen = err == nil && s.m.upstreams.isShared(s.Repo)
 	}
 
-	s.m.names.recordPoll(ctx, s.cacheKey, d, anonymousErr, err)
+	isRecorded = s.m.names.recordPoll(ctx, s.cacheKey, d, anonymousErr, err)
 	if isOpen {
 		s.m.names.recheckDenials(ctx, s.cacheKey, d)
 	}
-	return d.Digest, explainDenial(s.Repo, upstream.TrimRequest(err))
+	return d.Digest, isRecorded, explainDenial(s.Repo, upstream.TrimRequest(err))
 }
 
 func (s upstreamBackend) allowFarm(ctx context.Context) error {

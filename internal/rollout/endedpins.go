@@ -2,7 +2,6 @@ package rollout
 
 import (
 	"context"
-	"errors"
 	"slices"
 	"strings"
 	"sync"
@@ -14,12 +13,13 @@ import (
 	"github.com/pullonce/pullonce/internal/farm/timing"
 	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/internal/support/sleep"
+	rolloutpb "github.com/pullonce/pullonce/proto/rollout"
 )
 
 // Pulls do not look up a pinned tag, so the farm does not notice if an operator corrects the tag at the upstream. It
 // therefore looks up the tag when the pin ends, because an outage could otherwise serve the version that was rolled
-// back. The pin's record stays in the catalog until the upstream has responded, which covers pins that expire, that a
-// block removes, and that end during an outage.
+// back. The pin's record stays in the catalog until a server has recorded the upstream's response, which covers pins
+// that expire, that a block removes, and that end during an outage.
 
 // lookUpUnpinned looks up the tags that a command has just unpinned. It does not wait long for the upstream, and leaves
 // failures to followEndedPins.
@@ -57,10 +57,8 @@ func (o *Operator) finishEndedPins(ctx context.Context) {
 		hasHistory := v.Setting(state.PinHistoryKeys+name) != nil // limits the retries to pinHistoryTTL
 		lookups.Go(func() error {
 			tag, err := oci.ParseImage(name)
-			if err == nil && !o.deps.Hosted.Hosts(tag.Repository) {
-				_, err = o.resolve(ctx, tag)
-			}
-			isFinished[i] = !hasHistory || !isTemporary(err)
+			hasUpstream := err == nil && !o.deps.Hosted.Hosts(tag.Repository)
+			isFinished[i] = !hasUpstream || o.recordTag(ctx, tag) || !hasHistory
 			return nil
 		})
 	}
@@ -78,10 +76,11 @@ func (o *Operator) finishEndedPins(ctx context.Context) {
 	})
 }
 
-// isTemporary reports whether a lookup that returned err has not received the upstream's decision about the tag.
-func isTemporary(err error) bool {
-	_, isStatus := errors.AsType[*oci.StatusError](err)
-	return err != nil && !oci.IsRejection(err) && !isStatus
+// recordTag looks up tag, and reports whether a server has recorded the response. Earlier releases never record it.
+func (o *Operator) recordTag(ctx context.Context, tag oci.Image) bool {
+	q := &rolloutpb.ResolveRequest{Image: tag.String(), RecordOnly: true}
+	r, err := invoke(ctx, o.client, o.resolvingMember(), callResolve, q)
+	return err == nil && r.GetRecorded()
 }
 
 // endedPinRecords returns the records whose tags are no longer pinned.

@@ -118,13 +118,7 @@ func (o *Operator) resolve(ctx context.Context, image oci.Image) (oci.Image, err
 		return image, nil
 	}
 
-	at := o.deps.Members.Self()
-	others := o.members(func(m member.Member) bool { return m.Alive() && m.Egress && m.Server })
-	if !at.Egress && len(others) > 0 {
-		at = others[0]
-	}
-
-	r, err := invoke(ctx, o.client, at, callResolve, &rolloutpb.ResolveRequest{Image: image.String()})
+	r, err := invoke(ctx, o.client, o.resolvingMember(), callResolve, &rolloutpb.ResolveRequest{Image: image.String()})
 	if err == nil {
 		image.Digest, err = oci.ParseDigest(r.GetDigest())
 	}
@@ -132,6 +126,16 @@ func (o *Operator) resolve(ctx context.Context, image oci.Image) (oci.Image, err
 		return image, fmt.Errorf("cannot resolve %s: %w", image, err)
 	}
 	return image, nil
+}
+
+// resolvingMember returns this node, or a server that can reach the upstream if this node cannot.
+func (o *Operator) resolvingMember() member.Member {
+	self := o.deps.Members.Self()
+	others := o.members(func(m member.Member) bool { return m.Alive() && m.Egress && m.Server })
+	if !self.Egress && len(others) > 0 {
+		return others[0]
+	}
+	return self
 }
 
 // current is like resolve, but also verifies that the farm can read the image's manifest and that none of its platforms

@@ -110,6 +110,10 @@ func (s *server) Resolve(ctx context.Context, q *rolloutpb.ResolveRequest) (*rol
 	if err != nil {
 		return nil, err
 	}
+	if q.GetRecordOnly() {
+		return &rolloutpb.ResolveReply{Recorded: s.deps.Images.RecordTag(ctx, image.Repository, image.Tag)}, nil
+	}
+
 	d, err := s.deps.Images.Current(ctx, image.Repository, image.Tag)
 	return &rolloutpb.ResolveReply{Digest: d.String()}, err
 }

@@ -600,6 +600,7 @@ func (x *SyncReply) GetEngine() *Engine {
 type ResolveRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Image         string                 `protobuf:"bytes,1,opt,name=image,proto3" json:"image,omitempty"`
+	RecordOnly    bool                   `protobuf:"varint,2,opt,name=record_only,json=recordOnly,proto3" json:"record_only,omitempty"` // the reply has only "recorded", and the upstream's errors do not fail the call
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -641,9 +642,17 @@ func (x *ResolveRequest) GetImage() string {
 	return ""
 }
 
+func (x *ResolveRequest) GetRecordOnly() bool {
+	if x != nil {
+		return x.RecordOnly
+	}
+	return false
+}
+
 type ResolveReply struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Digest        string                 `protobuf:"bytes,1,opt,name=digest,proto3" json:"digest,omitempty"`
+	Recorded      bool                   `protobuf:"varint,2,opt,name=recorded,proto3" json:"recorded,omitempty"` // the server has stored the upstream's response for outages
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -683,6 +692,13 @@ func (x *ResolveReply) GetDigest() string {
 		return x.Digest
 	}
 	return ""
+}
+
+func (x *ResolveReply) GetRecorded() bool {
+	if x != nil {
+		return x.Recorded
+	}
+	return false
 }
 
 type LastKnownRequest struct {
@@ -2183,11 +2199,14 @@ const file_proto_rollout_rollout_proto_rawDesc = "" +
 	"\vSyncRequest\x12\x16\n" +
 	"\x06images\x18\x01 \x03(\tR\x06images\"=\n" +
 	"\tSyncReply\x120\n" +
-	"\x06engine\x18\x01 \x01(\v2\x18.pullonce.rollout.EngineR\x06engine\"&\n" +
+	"\x06engine\x18\x01 \x01(\v2\x18.pullonce.rollout.EngineR\x06engine\"G\n" +
 	"\x0eResolveRequest\x12\x14\n" +
-	"\x05image\x18\x01 \x01(\tR\x05image\"&\n" +
+	"\x05image\x18\x01 \x01(\tR\x05image\x12\x1f\n" +
+	"\vrecord_only\x18\x02 \x01(\bR\n" +
+	"recordOnly\"B\n" +
 	"\fResolveReply\x12\x16\n" +
-	"\x06digest\x18\x01 \x01(\tR\x06digest\"A\n" +
+	"\x06digest\x18\x01 \x01(\tR\x06digest\x12\x1a\n" +
+	"\brecorded\x18\x02 \x01(\bR\brecorded\"A\n" +
 	"\x10LastKnownRequest\x12\x14\n" +
 	"\x05image\x18\x01 \x01(\tR\x05image\x12\x17\n" +
 	"\afor_all\x18\x02 \x01(\bR\x06forAll\"?\n" +

@@ -136,3 +136,29 @@ func TestWarmedTagServesNarrowClientDuringOutage(t *testing.T) {
 		}
 	})
 }
+
+// A status that records nothing must not end the lookups of an unpinned tag. A later outage would otherwise serve the
+// version that was rolled back (P16).
+func TestUnpinRetriesUnrecordedLookup(t *testing.T) {
+	for _, status := range []int{http.StatusForbidden, http.StatusTeapot} {
+		t.Run(http.StatusText(status), func(t *testing.T) {
+			inMirrorFarm(t, func(m mirrorFarm) {
+				good := m.publish(m.Nodes...)
+				m.Push("latest", "faulty")
+				testfarm.RunImageCommand(m.T, m.Farm, imageapi.SetPin, latestImage+"@"+path.Base(good), imageapi.Request{})
+				testfarm.WarmAll(m.T, m.Farm, latestImage, testfarm.Hour)
+				fixed := m.Push("latest", "fixed")
+				m.Want(http.StatusOK, "", fixed, m.Agent)
+
+				restore := m.failUpstream(status)
+				testfarm.RunImageCommand(m.T, m.Farm, imageapi.Unpin, latestImage, imageapi.Request{})
+				time.Sleep(2 * time.Minute)
+				restore()
+				time.Sleep(3 * time.Minute)
+
+				m.failUpstream(http.StatusServiceUnavailable)
+				m.wantLatest(fixed, "", m.Nodes...)
+			})
+		})
+	}
+}
