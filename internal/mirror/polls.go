@@ -52,7 +52,7 @@ func (n *resolver) recordPoll(ctx context.Context, k cacheKey, found oci.Descrip
 		access := record.Access{Private: isPrivate, Shared: isPrivate && n.upstreams.isShared(k.Repo)}
 		content := record.Content{Digest: found.Digest, MediaType: found.MediaType, Size: found.Size}
 		poll = record.NewFound(content, access, time.Now())
-	case isRejection(err):
+	case isRejection(anonymousErr) && isRejection(err): // the farm's password alone may have expired
 		poll = record.NewDenied(time.Now())
 	default:
 		return false

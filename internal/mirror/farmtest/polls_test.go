@@ -9,7 +9,9 @@ import (
 
 	"github.com/pullonce/pullonce/internal/blobstore"
 	"github.com/pullonce/pullonce/internal/imageapi"
+	"github.com/pullonce/pullonce/internal/mirror"
 	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/test/hub"
 	"github.com/pullonce/pullonce/test/testfarm"
 )
 
@@ -161,4 +163,20 @@ func TestUnpinRetriesUnrecordedLookup(t *testing.T) {
 			})
 		})
 	}
+}
+
+// The rejection of the farm's password does not show that a public tag has become private (P15).
+func TestKeptTagOutlastsOutageWithExpiredPassword(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		expired := testfarm.ChangeUpstream(func(u *mirror.Upstream) {
+			u.Client.Username = testfarm.FarmUser
+			u.Client.Password = "expired"
+		})
+		m := startMirrorFarm(t, testfarm.Options{Servers: 1, Agents: 1}, expired)
+		first := m.keepLatest()
+
+		m.Hub.MustFault(hub.Fault{Ref: "latest", Do: hub.Status, Status: http.StatusServiceUnavailable})
+		time.Sleep(3 * time.Minute)
+		m.wantLatest(first, "", m.Nodes...)
+	})
 }
