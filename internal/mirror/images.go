@@ -449,10 +449,11 @@ func (c Images) hasManifest(image oci.Image) bool {
 }
 
 // ForgetTags deletes this node's cached entries for image.Tag and for every tag in the repository that last resolved to
-// image.Digest. The next request for these tags goes to the owning server or the upstream.
-func (c Images) ForgetTags(image oci.Image) {
+// image.Digest. The next request for these tags goes to the owning server or the upstream. If removedAt is not zero,
+// it keeps the entries that are newer.
+func (c Images) ForgetTags(image oci.Image, removedAt time.Time) {
 	if image.Tag != "" {
-		c.forgetTag(image.Repository, image.Tag)
+		c.forgetTag(image.Repository, image.Tag, removedAt)
 	}
 
 	for name, classes := range c.m.cache.AllTags {
@@ -461,15 +462,17 @@ func (c Images) ForgetTags(image oci.Image) {
 		}
 		for _, forAll := range []bool{true, false} {
 			if e, ok := c.newest(name.Repository, classes, forAll); ok && e.Digest == image.Digest {
-				c.forgetTag(name.Repository, name.Tag)
+				c.forgetTag(name.Repository, name.Tag, removedAt)
 			}
 		}
 	}
 }
 
-func (c Images) forgetTag(repo oci.Repository, tag string) {
-	for k := range c.m.cache.Classes(repo, tag) {
-		c.m.cache.Remove(k)
+func (c Images) forgetTag(repo oci.Repository, tag string, removedAt time.Time) {
+	for k, e := range c.m.cache.Classes(repo, tag) {
+		if removedAt.IsZero() || !e.StampTime().After(removedAt) {
+			c.m.cache.Remove(k)
+		}
 	}
 }
 

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"maps"
 	"slices"
+	"time"
 
 	"github.com/pullonce/pullonce/internal/blobstore/piece"
 	"github.com/pullonce/pullonce/internal/imageapi"
@@ -133,9 +134,15 @@ func (c *cache) list(ctx context.Context, also oci.Image) ([]imageapi.Image, err
 // remove deletes an image and its tags from this node's cache. parts lists the image's manifests and blobs. A part
 // stays on disk if another image uses it. If only images in other repositories use such a part, it is unlinked from the
 // repository. Otherwise, it is marked private unless it belongs to a public or shared image that this node protects.
-func (c *cache) remove(ctx context.Context, image oci.Image, parts []oci.Digest) error {
+//
+// If removedAt is not zero, remove leaves the tags and parts that the upstream has supplied since then.
+func (c *cache) remove(ctx context.Context, image oci.Image, parts []oci.Digest, removedAt time.Time) error {
 	defer c.deps.Images.PauseCopies()()
 
+	isNewer := func(d oci.Digest) bool {
+		return !removedAt.IsZero() && c.deps.Images.LinkedAt(image.Repository, d).After(removedAt)
+	}
+	parts = slices.DeleteFunc(slices.Clone(parts), isNewer)
 	unused, unlinked, err := c.unusedByOthers(ctx, image, parts)
 	if err != nil {
 		return err
@@ -143,12 +150,15 @@ func (c *cache) remove(ctx context.Context, image oci.Image, parts []oci.Digest)
 
 	staysOpen := c.partsOfProtectedOpenImages(ctx, image.Repository)
 	if slices.Contains(parts, image.Digest) {
-		c.deps.Images.ForgetTags(image)
+		c.deps.Images.ForgetTags(image, removedAt)
 	}
 	for _, d := range parts {
-		if unlinked[d] || d == image.Digest {
+		switch {
+		case isNewer(d): // a pull on this node can confirm a link even while copies are paused
+			delete(unused, d)
+		case unlinked[d] || d == image.Digest:
 			c.deps.Images.RemoveRepoLink(image.Repository, d)
-		} else {
+		default:
 			c.deps.Images.RetainRepoLink(ctx, image.Repository, d, !staysOpen[d])
 		}
 	}

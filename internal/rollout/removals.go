@@ -93,8 +93,9 @@ func (p *imagePlan) removedParts(image oci.Image) []oci.Digest {
 	return nil
 }
 
-// remove removes the given parts of an image from this node's cache. The caller must hold s.removing.
-func (s *server) remove(ctx context.Context, image oci.Image, parts []oci.Digest) error {
+// remove removes the given parts of an image from this node's cache; see cache.remove. The caller must hold
+// s.removing.
+func (s *server) remove(ctx context.Context, image oci.Image, parts []oci.Digest, removedAt time.Time) error {
 	// Stop the image's tasks first, because they would keep its layers public and fetch it again. Do not wait for the
 	// catalog replica instead, because a pull could meanwhile copy the image to a host that has already removed it.
 	for _, d := range parts {
@@ -103,7 +104,7 @@ func (s *server) remove(ctx context.Context, image oci.Image, parts []oci.Digest
 	if _, err := s.Sync(ctx, &rolloutpb.SyncRequest{}); err != nil {
 		return err
 	}
-	return s.cache.remove(ctx, image, parts)
+	return s.cache.remove(ctx, image, parts, removedAt)
 }
 
 func (s *server) markApplied(r removal) {
@@ -154,7 +155,7 @@ func (s *server) applyIfMissed(ctx context.Context, r removal) error {
 	linkedAt := func(d oci.Digest) time.Time { return s.deps.Images.LinkedAt(r.image.Repository, d) }
 	parts = slices.DeleteFunc(parts, func(d oci.Digest) bool { return linkedAt(d).After(r.at) })
 	if slices.ContainsFunc(parts, func(d oci.Digest) bool { return s.isStored(d) || !linkedAt(d).IsZero() }) {
-		if err := s.remove(ctx, r.image, parts); err != nil {
+		if err := s.remove(ctx, r.image, parts, r.at); err != nil {
 			return err
 		}
 	}

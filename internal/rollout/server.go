@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"slices"
+	"time"
 
 	"google.golang.org/grpc"
 
@@ -181,7 +182,7 @@ func (s *server) RemoveCached(
 	if !slices.Contains(digests, image.Digest) { // no node has the manifest
 		digests = append(digests, image.Digest)
 	}
-	if err := s.remove(ctx, image, digests); err != nil {
+	if err := s.remove(ctx, image, digests, time.Time{}); err != nil {
 		return nil, err
 	}
 
