@@ -505,6 +505,14 @@ func (c Images) LinkedAt(repo oci.Repository, d oci.Digest) (at time.Time) {
 	return at
 }
 
+// LinkedSince reports whether the upstream has supplied the image's manifest after the given time, according to the
+// newest link on this node or any server. isOpen reports whether that link is also public or shared.
+func (c Images) LinkedSince(ctx context.Context, image oci.Image, since time.Time) (isLinked, isOpen bool) {
+	e, ok := c.m.names.latest(ctx, record.DigestKey(image.Repository, image.Digest), withCredentials)
+	isLinked = ok && e.StampTime().After(since)
+	return isLinked, isLinked && c.m.upstreams.isOpen(image.Repository, e)
+}
+
 // RemoveRepoLink removes the link between repo and the blob or manifest d. It also clears the repository's list of
 // recently served manifests.
 func (c Images) RemoveRepoLink(repo oci.Repository, d oci.Digest) {

@@ -145,6 +145,17 @@ func (s *server) applyIfMissed(ctx context.Context, r removal) error {
 		return nil
 	}
 
+	if parts := s.missedParts(ctx, r); len(parts) > 0 {
+		if err := s.remove(ctx, r.image, parts, r.at); err != nil {
+			return err
+		}
+	}
+	s.markApplied(r)
+	return nil
+}
+
+// missedParts returns the parts that this node must still remove for r, or nil if it has none of them.
+func (s *server) missedParts(ctx context.Context, r removal) []oci.Digest {
 	// This node may have manifests that no reachable host had when the command ran.
 	all := s.storedContent(ctx, r.image.Digest).sizes
 	for _, d := range r.parts {
@@ -154,11 +165,27 @@ func (s *server) applyIfMissed(ctx context.Context, r removal) error {
 	parts := slices.Collect(maps.Keys(all))
 	linkedAt := func(d oci.Digest) time.Time { return s.deps.Images.LinkedAt(r.image.Repository, d) }
 	parts = slices.DeleteFunc(parts, func(d oci.Digest) bool { return linkedAt(d).After(r.at) })
-	if slices.ContainsFunc(parts, func(d oci.Digest) bool { return s.isStored(d) || !linkedAt(d).IsZero() }) {
-		if err := s.remove(ctx, r.image, parts, r.at); err != nil {
-			return err
+	if !slices.ContainsFunc(parts, func(d oci.Digest) bool { return s.isStored(d) || !linkedAt(d).IsZero() }) {
+		return nil
+	}
+
+	// A node can store a part without a link, so its own links do not show whether the image is in use again.
+	isPulled, isOpen := s.deps.Images.LinkedSince(ctx, r.image, r.at)
+	switch {
+	case isOpen:
+		return nil
+	case isPulled, s.follower.latest().plan.requires(r.image): // it may be private now, so old links must still go
+		return slices.DeleteFunc(parts, func(d oci.Digest) bool { return linkedAt(d).IsZero() })
+	}
+	return parts
+}
+
+// requires reports whether image is pinned or kept warm.
+func (p *imagePlan) requires(image oci.Image) bool {
+	for _, pin := range p.Pins {
+		if pin.Name.ByDigest() == image.ByDigest() {
+			return true
 		}
 	}
-	s.markApplied(r)
-	return nil
+	return slices.ContainsFunc(p.WarmupJobs, func(w warmupJob) bool { return w.Image.ByDigest() == image.ByDigest() })
 }
