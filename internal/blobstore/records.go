@@ -40,14 +40,19 @@ func (i recordInfo) expired(now int64) bool { return i.expires != 0 && i.expires
 type recordGroup struct {
 	kept   bool   // records about blobs that Store.Keep protects
 	stored bool   // records about other blobs in the store
+	polls  bool   // records in oci.TagPolls and oci.APIRoots, whose digests identify no blob
 	kind   string // all other records of this kind
 }
 
 func (s *Store) recordGroupOf(kind, key string) recordGroup {
-	_, suffix, hasDigest := strings.Cut(key, "@")
+	name, suffix, hasDigest := strings.Cut(key, "@")
 	if !hasDigest { // avoid the cost of a parse error for every tag
 		return recordGroup{kind: kind}
 	}
+	if name == oci.TagPolls().String() || name == oci.APIRoots().String() {
+		return recordGroup{polls: true}
+	}
+
 	d, err := oci.ParseDigest(suffix)
 	if err != nil {
 		return recordGroup{kind: kind}

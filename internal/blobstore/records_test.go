@@ -154,3 +154,27 @@ func TestRecordGroupsHaveSeparateQuotas(t *testing.T) {
 	checkRecord(stored, false, "adding records for a stored blob")
 	checkRecord(kept, true, "adding records for a stored blob")
 }
+
+// Any client can create links to blobs that are not stored. They must not evict the records that decide what an outage
+// serves (P16).
+func TestRecordsOfPollsOutlastLinks(t *testing.T) {
+	s := openStore(t, func(c *blobstore.Config) { c.MaxRecords = 20 })
+	put := func(name string, i int) (key string) {
+		key = name + "@" + oci.FromBytes(oci.SHA256, []byte{byte(i)}).String()
+		if err := s.PutRecordAt("blob", key, nil, time.Unix(int64(i), 0), time.Time{}); err != nil {
+			t.Fatal(err)
+		}
+		return key
+	}
+
+	keys := []string{put("pullonce.invalid/polls", 1), put("pullonce.invalid/api-roots", 2)}
+	for i := range 100 {
+		put("app", 3+i)
+	}
+
+	for _, key := range keys {
+		if !s.HasRecord("blob", key) {
+			t.Errorf("HasRecord(%s) after adding 100 links = false; want true", key)
+		}
+	}
+}

@@ -15,8 +15,7 @@ type apiRootMemory struct {
 }
 
 func newAPIRootMemory(cache *record.Cache, upstream string) apiRootMemory {
-	roots := oci.Repository{Upstream: "pullonce.invalid", Path: "api-roots"}
-	return apiRootMemory{cache, record.BlobKey(roots, oci.FromBytes(oci.SHA256, []byte(upstream)))}
+	return apiRootMemory{cache, record.BlobKey(oci.APIRoots(), oci.FromBytes(oci.SHA256, []byte(upstream)))}
 }
 
 func (m apiRootMemory) Exists() bool {

@@ -20,6 +20,12 @@ func IsLayerType(mediaType string) bool { return slices.Contains(layerTypes, med
 // can read it.
 func UnpackedLayers() Repository { return Repository{Upstream: "pullonce.invalid", Path: "unpacked"} }
 
+// TagPolls returns the repository under which servers record their polls of tags. No client can read it.
+func TagPolls() Repository { return Repository{Upstream: "pullonce.invalid", Path: "polls"} }
+
+// APIRoots returns the repository under which nodes record which upstreams respond to /v2/. No client can read it.
+func APIRoots() Repository { return Repository{Upstream: "pullonce.invalid", Path: "api-roots"} }
+
 // IsConfigType reports whether a blob of this media type is the configuration of a container image.
 func IsConfigType(mediaType string) bool {
 	return mediaType == "application/vnd.oci.image.config.v1+json" ||

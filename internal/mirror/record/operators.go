@@ -12,8 +12,7 @@ import (
 // replicate it but never list it as an image.
 func PollKey(k Key) Key {
 	name := oci.Image{Repository: k.Repo, Tag: k.Ref.Tag}.String()
-	polls := oci.Repository{Upstream: "pullonce.invalid", Path: "polls"}
-	return BlobKey(polls, oci.FromBytes(oci.SHA256, []byte(name)))
+	return BlobKey(oci.TagPolls(), oci.FromBytes(oci.SHA256, []byte(name)))
 }
 
 // NotePoll stores a poll of the tag k so that it just outranks the entries in known. With the current time as its
