@@ -4,7 +4,11 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"net/http"
+	"sync"
 	"time"
+
+	"golang.org/x/sync/singleflight"
 
 	"github.com/pullonce/pullonce/internal/oci"
 )
@@ -15,6 +19,9 @@ import (
 
 // apiRootCheckInterval is how often a Client checks whether a working registry has an API root.
 const apiRootCheckInterval = time.Hour
+
+// apiRootResultTTL is how long a Client reuses the result of a check that a plain 404 has caused.
+const apiRootResultTTL = 3 * time.Second
 
 // errNoRegistry applies to all nodes. A node that has never contacted the registry would take the 404 for a deletion.
 var errNoRegistry = fmt.Errorf("%w: %w", oci.ErrUpstreamFailed,
@@ -28,39 +35,117 @@ type APIRootMemory interface {
 	Set(exists bool)
 }
 
-// learnAPIRoot is called after the registry has supplied a manifest from the repository at path. It sends a request
-// only if the registry uses no tokens, and at most once per apiRootCheckInterval.
+// apiRootChecks is the state of a registry's requests for its API root.
+type apiRootChecks struct {
+	shared singleflight.Group // see hasLostAPIRoot
+
+	mu        sync.Mutex
+	learnedAt time.Time // when learnAPIRoot last started a request; zero if the next one is due
+	stop      func()    // cancels that request and waits for it; nil once it has completed
+	wasLost   bool      // the API root has been lost since learnAPIRoot last got a response
+	last      apiRootResult
+}
+
+// An apiRootResult is the result of a request that hasLostAPIRoot has sent.
+type apiRootResult struct {
+	at     time.Time
+	isLost bool
+}
+
+// learnAPIRoot is called after the registry has supplied a manifest from the repository at path. It sends a request in
+// the background, at most once per apiRootCheckInterval. A registry that uses tokens gets none once it is known to have
+// an API root.
 func (c *Client) learnAPIRoot(ctx context.Context, path string) {
 	if c.cfg.APIRoot == nil {
 		return
 	}
-	if c.lastChallenge.get(path).scheme == schemeBearer { // engines get the challenge from the API root
-		c.cfg.APIRoot.Set(true)
-		return
-	}
+	usesTokens := c.lastChallenge.get(path).scheme == schemeBearer
+	isKnown := c.IsDockerHub() || (usesTokens && c.cfg.APIRoot.Exists())
 
-	last, now := c.apiRootCheckedAt.Load(), time.Now()
-	isRecent := now.Sub(time.Unix(last, 0)).Abs() < apiRootCheckInterval
-	if isRecent || !c.apiRootCheckedAt.CompareAndSwap(last, now.Unix()) {
-		return
+	checks := &c.apiRoot
+	checks.mu.Lock()
+	checks.last.isLost = false // the registry is back
+	isKnown = isKnown && !checks.wasLost
+	if !isKnown && checks.stop == nil && time.Since(checks.learnedAt) >= apiRootCheckInterval {
+		c.startAPIRootCheck(ctx)
 	}
+	checks.mu.Unlock()
 
-	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), c.HedgeDelay())
-	defer cancel()
-	if err := c.getAPIRoot(ctx); err == nil || errors.Is(err, oci.ErrNotFound) {
-		c.cfg.APIRoot.Set(err == nil)
+	if isKnown {
+		c.cfg.APIRoot.Set(true) // keeps the record from being evicted
 	}
 }
 
-// hasLostAPIRoot reports whether the registry used to have an API root, and now returns a plain 404 for it.
-func (c *Client) hasLostAPIRoot(ctx context.Context) bool {
-	hadRoot := c.cfg.APIRoot != nil && c.cfg.APIRoot.Exists()
-	if !hadRoot || !errors.Is(c.getAPIRoot(ctx), errBareNotFound) {
+// startAPIRootCheck starts the request of learnAPIRoot. The caller holds c.apiRoot.mu.
+func (c *Client) startAPIRootCheck(ctx context.Context) {
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), c.cfg.AuthTimeout)
+	done := make(chan struct{})
+	checks := &c.apiRoot
+	checks.learnedAt = time.Now()
+	checks.stop = func() {
+		cancel()
+		<-done
+	}
+
+	go func() {
+		defer close(done)
+		defer cancel()
+
+		err := c.getAPIRoot(ctx)
+		isConclusive := err == nil || errors.Is(err, oci.ErrNotFound)
+		if isConclusive {
+			c.cfg.APIRoot.Set(err == nil)
+		}
+
+		checks.mu.Lock()
+		defer checks.mu.Unlock()
+		checks.stop = nil
+		checks.wasLost = checks.wasLost && !isConclusive
+	}()
+}
+
+// cancel ends the background request, if there is one, and waits for it.
+func (a *apiRootChecks) cancel() {
+	a.mu.Lock()
+	stop := a.stop
+	a.mu.Unlock()
+
+	if stop != nil {
+		stop()
+	}
+}
+
+// hasLostAPIRoot reports whether the registry used to have an API root, and now returns a plain 404 for it. r is the
+// request that has received a plain 404.
+//
+// Only a HEAD request, whose 404 never has a body, relies on a recent result that the API root exists. A GET confirms
+// that a manifest is missing, and would otherwise take the start of an outage for a deletion.
+func (c *Client) hasLostAPIRoot(ctx context.Context, r request) bool {
+	if c.cfg.APIRoot == nil || !c.cfg.APIRoot.Exists() {
 		return false
 	}
 
-	c.apiRootCheckedAt.Store(0) // a web server may have replaced the registry, which the next manifest would show
-	return true
+	checks := &c.apiRoot
+	checks.mu.Lock()
+	last := checks.last
+	checks.mu.Unlock()
+	if time.Since(last.at) < apiRootResultTTL && (last.isLost || r.method == http.MethodHead) {
+		return last.isLost
+	}
+
+	isLost, _ := share(ctx, &checks.shared, "", c.cfg.AuthTimeout, func(ctx context.Context) (bool, error) {
+		isLost := errors.Is(c.getAPIRoot(ctx), errBareNotFound)
+
+		checks.mu.Lock()
+		defer checks.mu.Unlock()
+		checks.last = apiRootResult{time.Now(), isLost}
+		if isLost { // a web server may have replaced the registry, which the next manifest would show
+			checks.wasLost = true
+			checks.learnedAt = time.Time{}
+		}
+		return isLost, nil
+	})
+	return isLost
 }
 
 // getAPIRoot requests /v2/ once, and returns the error for its status. A challenge counts as success.

@@ -54,8 +54,8 @@ type registry struct {
 	blobSlots, otherSlots requestSlots
 	limits                []*rate.Limiter
 	unsupported           *recent.Set[feature]
-	hasServedRange        atomic.Bool  // see Stream.mayRejectRanges
-	apiRootCheckedAt      atomic.Int64 // Unix time, or 0; see learnAPIRoot
+	hasServedRange        atomic.Bool // see Stream.mayRejectRanges
+	apiRoot               apiRootChecks
 }
 
 // New returns a Client that uses the farm's credentials. It sends no request, so it succeeds even if the upstream is
@@ -109,6 +109,7 @@ func (c *Client) Timeout() time.Duration { return c.cfg.Timeout }
 // bodies.
 func (c *Client) Close() {
 	c.health.stopProbes()
+	c.apiRoot.cancel()
 	c.transports.Load().closeIdle()
 }
 

@@ -198,7 +198,7 @@ func (c *Client) send(ctx context.Context, r request) (*http.Response, error) {
 	}
 
 	resp, err = discardOnError(resp, statusError(resp))
-	if errors.Is(err, errBareNotFound) && r.kind != kindPing && c.hasLostAPIRoot(ctx) {
+	if errors.Is(err, errBareNotFound) && r.kind != kindPing && c.hasLostAPIRoot(ctx, r) {
 		return nil, errNoRegistry
 	}
 	return resp, err
