@@ -380,6 +380,8 @@ components:
           items:
             $ref: '#/components/schemas/imageapi.Pin'
           type: array
+        removal_recorded:
+          type: boolean
         replaced:
           items:
             $ref: '#/components/schemas/imageapi.Replacement'

@@ -258,8 +258,12 @@ func removedText(r imageapi.Result) string {
 	}
 
 	switch last := r.Images[len(r.Images)-1]; {
-	case last.Kind == imageapi.Cached && len(r.Failed) > 0:
+	case last.Kind == imageapi.Cached && len(r.Failed) > 0 && r.RemovalRecorded:
 		return out.String() + "Unreachable hosts remove the image when they reconnect.\n"
+	case last.Kind == imageapi.Cached && len(r.Failed) > 0: // the farm no longer knows the tag
+		return out.String() + "Some hosts may still have the image. When they are reachable, run:\n" +
+			"  p2pctl image rm " + last.Name.ByDigest().String() + "\n" +
+			"That command reports \"not found\" if no reachable host still has the manifest.\n"
 	case last.Kind == imageapi.Cached:
 		return out.String() + "The next pull goes to the upstream, unless the image is blocked.\n"
 	case last.Name.Tag != "":

@@ -10,7 +10,7 @@ import (
 
 func TestRemovedTextMentionsUnreachableHosts(t *testing.T) {
 	const notice = "Unreachable hosts remove the image when they reconnect."
-	r := imageapi.Result{Images: []imageapi.Image{{Kind: imageapi.Cached}}}
+	r := imageapi.Result{Images: []imageapi.Image{{Kind: imageapi.Cached}}, RemovalRecorded: true}
 	if got := removedText(r); strings.Contains(got, notice) {
 		t.Errorf("removedText() without failures = %q; want no notice", got)
 	}
@@ -18,6 +18,27 @@ func TestRemovedTextMentionsUnreachableHosts(t *testing.T) {
 	r.Failed = []imageapi.Host{{ID: "web-1"}}
 	if got := removedText(r); !strings.Contains(got, notice) {
 		t.Errorf("removedText() with an unreachable host = %q; want it to contain %q", got, notice)
+	}
+}
+
+// A leader that runs an earlier release records no removal, so the operator must repeat the command.
+func TestRemovedTextSuggestsRepeatByDigest(t *testing.T) {
+	digest := "@sha256:" + strings.Repeat("a", 64)
+	name, err := oci.ParseImage("docker.io/team/web:stable" + digest)
+	if err != nil {
+		t.Fatal(err)
+	}
+
+	r := imageapi.Result{Images: []imageapi.Image{{Name: name, Kind: imageapi.Cached}}}
+	if got := removedText(r); strings.Contains(got, "image rm") {
+		t.Errorf("removedText() without failures = %q; want no command", got)
+	}
+
+	r.Failed = []imageapi.Host{{ID: "web-1"}}
+	for _, want := range []string{"p2pctl image rm docker.io/team/web" + digest + "\n", `"not found"`} {
+		if got := removedText(r); !strings.Contains(got, want) {
+			t.Errorf("removedText() with an unreachable host = %q; want it to contain %q", got, want)
+		}
 	}
 }
 

@@ -112,6 +112,8 @@ type Result struct {
 	RunsOn []string `json:"runs_on,omitempty"`
 	// Replaced lists the tags that an import moved to a different digest.
 	Replaced []Replacement `json:"replaced,omitempty"`
+	// RemovalRecorded indicates that the catalog has recorded a cached image's removal for the hosts that missed it.
+	RemovalRecorded bool `json:"removal_recorded,omitempty"`
 	// Started indicates that warming has begun. It is false if too few hosts can store the images.
 	Started bool `json:"started,omitempty"`
 	// Hosts reports the progress of each host being warmed, sorted by ID.

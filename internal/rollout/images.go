@@ -297,7 +297,7 @@ func (o *Operator) Remove(ctx context.Context, q imageapi.Request) (out imageapi
 	c, _ := readContent(o.heldManifests(ctx), image.Digest, nil)
 	parts := slices.Collect(maps.Keys(c.sizes))
 	if len(parts) == 0 { // an operator may repeat the command after every host has removed the manifests
-		parts = p.removedParts(image)
+		parts = p.lastRemoval(image).parts
 	}
 	if len(parts) == 0 && image.Tag == "" {
 		return out, fmt.Errorf("cannot remove %s from the cache: %w", image, oci.ErrNotFound)
@@ -310,6 +310,8 @@ func (o *Operator) Remove(ctx context.Context, q imageapi.Request) (out imageapi
 
 	out = o.describe(imageapi.Image{Name: image})
 	out.Failed = failed
+	// A leader that runs an earlier release records nothing. This node has read the new plan for its own removal.
+	out.RemovalRecorded = o.follower.latest().plan.lastRemoval(image).at.After(p.lastRemoval(image).at)
 	return out, nil
 }
 

@@ -83,14 +83,14 @@ func recordRemoval(v catalog.View, image oci.Image, parts []oci.Digest) []catalo
 	return actions
 }
 
-// removedParts returns the parts of image according to its latest removal, or nil if the plan has none.
-func (p *imagePlan) removedParts(image oci.Image) []oci.Digest {
+// lastRemoval returns the latest removal of image, or the zero removal if the plan has none.
+func (p *imagePlan) lastRemoval(image oci.Image) removal {
 	for _, r := range slices.Backward(p.Removals) {
 		if r.image == image.ByDigest() {
-			return r.parts
+			return r
 		}
 	}
-	return nil
+	return removal{}
 }
 
 // remove removes the given parts of an image from this node's cache; see cache.remove. The caller must hold
