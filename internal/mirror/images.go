@@ -494,12 +494,12 @@ func (c Images) NotePin(image oci.Image) {
 	}
 }
 
-// LinkedAt returns when the link between repo and the blob or manifest d was last confirmed, according to this node's
-// entries. It returns the zero time if there is no link.
+// LinkedAt returns when the upstream last confirmed the link between repo and the blob or manifest d, according to this
+// node's entries. It returns the zero time if there is no link.
 func (c Images) LinkedAt(repo oci.Repository, d oci.Digest) (at time.Time) {
 	for _, k := range []cacheKey{record.DigestKey(repo, d), record.BlobKey(repo, d)} {
-		if e, _ := c.m.cache.Get(k); e.HasContent() && e.StampTime().After(at) {
-			at = e.StampTime()
+		if e, _ := c.m.cache.Get(k); e.HasContent() && e.SuppliedAt().After(at) {
+			at = e.SuppliedAt()
 		}
 	}
 	return at
@@ -509,7 +509,7 @@ func (c Images) LinkedAt(repo oci.Repository, d oci.Digest) (at time.Time) {
 // newest link on this node or any server. isOpen reports whether that link is also public or shared.
 func (c Images) LinkedSince(ctx context.Context, image oci.Image, since time.Time) (isLinked, isOpen bool) {
 	e, ok := c.m.names.latest(ctx, record.DigestKey(image.Repository, image.Digest), withCredentials)
-	isLinked = ok && e.StampTime().After(since)
+	isLinked = ok && e.SuppliedAt().After(since)
 	return isLinked, isLinked && c.m.upstreams.isOpen(image.Repository, e)
 }
 

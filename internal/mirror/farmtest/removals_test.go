@@ -2,11 +2,13 @@ package farmtest
 
 import (
 	"net/http"
+	"path"
 	"testing"
 	"time"
 
 	"github.com/pullonce/pullonce/internal/blobstore"
 	"github.com/pullonce/pullonce/internal/imageapi"
+	"github.com/pullonce/pullonce/internal/mirror/record"
 	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/test/testfarm"
 )
@@ -45,4 +47,30 @@ func TestRepeatedRemovalKeepsRestoredImage(t *testing.T) {
 			})
 		})
 	}
+}
+
+// A partitioned agent renews a public link after the upstream has rejected it. That is not a new pull, so the agent
+// must still apply the removal when it reconnects (P6).
+func TestRemovalAppliesToRenewedLink(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		m := startMirrorFarm(t, testfarm.Options{Servers: 1, Agents: 1})
+		m.Hub.SetPublic(testfarm.SecretRepo)
+		manifest := m.Push("latest", "first")
+		m.Want(http.StatusOK, "", manifest, m.Server)
+		m.Network.Partition(m.Server.Host, m.Agent.Host)
+		time.Sleep(time.Minute)
+		m.Want(http.StatusOK, "", manifest, m.Agent)
+
+		time.Sleep(time.Minute)
+		m.restrict("alice")
+		testfarm.RunImageCommand(t, m.Farm, imageapi.Remove, testfarm.SecretRepo+"@"+path.Base(manifest), imageapi.Request{})
+		time.Sleep(record.MaxTTL)
+		m.Want(http.StatusOK, "", manifest, m.Agent)
+		time.Sleep(time.Minute)
+
+		m.Network.Heal()
+		m.whileStopped(m.Agent, func() {})
+		time.Sleep(time.Minute)
+		m.wantAnonymousError(manifest, m.Agent)
+	})
 }

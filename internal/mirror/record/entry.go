@@ -63,6 +63,8 @@ type Entry struct {
 	at      time.Time // when the upstream was queried, by this node's clock
 	stamp   int64     // Unix nanoseconds by a server's clock, or 0; see Compare and withStamp
 	expired bool      // served only during an outage, regardless of age
+	// suppliedAt is the original value of at, if the entry was renewed while it had no stamp. See SuppliedAt.
+	suppliedAt time.Time
 
 	retryAt    time.Time // earliest time to retry a failed refresh
 	staleCause error     // why the refresh failed
@@ -96,6 +98,14 @@ func (e Entry) Access() Access { return e.access }
 
 // At returns when the upstream was queried, by this node's clock.
 func (e Entry) At() time.Time { return e.at }
+
+// SuppliedAt is like StampTime, but is unaffected by Renewed.
+func (e Entry) SuppliedAt() time.Time {
+	if e.suppliedAt.IsZero() {
+		return e.StampTime()
+	}
+	return e.suppliedAt
+}
 
 // IsExpired reports whether e may be served only during an outage, regardless of its age.
 func (e Entry) IsExpired() bool { return e.expired }

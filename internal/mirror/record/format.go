@@ -34,6 +34,8 @@ type encodedEntry struct {
 	At      time.Time `json:"at"`
 	Stamp   int64     `json:"stamp,omitempty"`
 	Expired bool      `json:"expired,omitempty"`
+
+	SuppliedAt time.Time `json:"supplied_at,omitzero"`
 }
 
 func (e Entry) encode() encodedEntry {
@@ -47,11 +49,13 @@ func (e Entry) encode() encodedEntry {
 		At:      e.at,
 		Stamp:   e.stamp,
 		Expired: e.expired,
+
+		SuppliedAt: e.suppliedAt,
 	}
 }
 
 func (s encodedEntry) decode(k Key) Entry {
-	e := Entry{Content: s.Content, kind: s.kind(k), at: s.At, expired: s.Expired}
+	e := Entry{Content: s.Content, kind: s.kind(k), at: s.At, suppliedAt: s.SuppliedAt, expired: s.Expired}
 	if e.HasContent() {
 		e.access = Access{Private: s.Private, Shared: s.Shared}
 	}

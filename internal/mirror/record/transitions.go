@@ -72,8 +72,11 @@ func (e Entry) Stale(cause error, retryAt time.Time) Entry {
 	return e.expire()
 }
 
-// Renewed returns e as if the upstream had just confirmed it.
+// Renewed returns e as if the upstream had just confirmed it, except that its stamp and SuppliedAt do not change.
 func (e Entry) Renewed() Entry {
+	if e.stamp == 0 {
+		e.suppliedAt = e.SuppliedAt()
+	}
 	e.at = time.Now()
 	e.expired = false
 	e.retryAt = time.Time{}
