@@ -6,15 +6,24 @@ import (
 	"net"
 	"net/netip"
 	"slices"
+	"strings"
 	"sync"
 	"time"
 
 	"github.com/pullonce/pullonce/internal/support/hostnet"
+	"github.com/pullonce/pullonce/internal/support/recent"
 	"github.com/pullonce/pullonce/internal/support/sleep"
 )
 
 // moveCheckInterval is how often a moveWatcher looks up the names of the servers that it is connected to.
 const moveCheckInterval = 45 * time.Second
+
+// moveWatchTTL is how long a moveWatcher checks a server after the last request that included it.
+const moveWatchTTL = time.Hour
+
+// blobStorageKey marks the context of a blob request that the registry has redirected to another server. Such servers
+// often change their addresses, and a former one cannot supply outdated content, because blobs are verified.
+type blobStorageKey struct{}
 
 // A moveWatcher detects that a connection leads to an address that its server's name no longer resolves to. Regular
 // requests, such as those of a keep rule, would otherwise keep a node on a registry's former server indefinitely.
@@ -23,6 +32,8 @@ const moveCheckInterval = 45 * time.Second
 type moveWatcher struct {
 	host  hostnet.Network
 	moved func() // must retire all connections
+	// included holds the servers to check, by dialTarget.address. See blobStorageKey.
+	included *recent.Set[string]
 
 	mu    sync.Mutex
 	conns map[net.Conn]peer
@@ -31,13 +42,16 @@ type moveWatcher struct {
 
 // A peer is the other end of a connection.
 type peer struct {
+	server    string // see dialTarget.address
 	name      string
 	ip        netip.Addr
 	isProxied bool
 }
 
-// watch adds a connection to the server at address, which is "host:port". Call unwatch when the connection is closed.
-func (w *moveWatcher) watch(ctx context.Context, conn net.Conn, address string, isProxied bool) (unwatch func()) {
+// watch adds a connection to server, which was dialled at address. Both are "host:port", and differ if there is a
+// proxy. Call unwatch when the connection is closed.
+func (w *moveWatcher) watch(ctx context.Context, conn net.Conn, server, address string) (unwatch func()) {
+	isProxied := !strings.EqualFold(address, server)
 	name, _, _ := net.SplitHostPort(address)
 	remote, _ := netip.ParseAddrPort(conn.RemoteAddr().String())
 
@@ -49,7 +63,7 @@ func (w *moveWatcher) watch(ctx context.Context, conn net.Conn, address string, 
 		ctx, w.stop = context.WithCancel(context.WithoutCancel(ctx))
 		go w.run(ctx)
 	}
-	w.conns[conn] = peer{name, remote.Addr().Unmap().WithZone(""), isProxied}
+	w.conns[conn] = peer{server, name, remote.Addr().Unmap().WithZone(""), isProxied}
 
 	return func() { w.forget(conn) }
 }
@@ -88,6 +102,9 @@ func (w *moveWatcher) anyMayHaveMoved(ctx context.Context, conns map[net.Conn]pe
 
 	addresses := map[string][]netip.Addr{}
 	for _, p := range conns {
+		if !w.included.Has(p.server) {
+			continue
+		}
 		if p.isProxied { // only the proxy knows the server's address
 			return true
 		}

@@ -122,3 +122,20 @@ func TestUnmovedRegistryKeepsConnection(t *testing.T) {
 		})
 	}
 }
+
+// A CDN's addresses rotate often, and any of them serves the same verified blobs.
+func TestMovedCDNKeepsRegistryConnection(t *testing.T) {
+	withDistantRegistry(t, func(t *testing.T, r *distantRegistry) {
+		c := r.client()
+		_, err := c.MeasureBlob(t.Context(), repo, digestOf([]byte("data")), 4)
+		r.check(err)
+
+		r.network.SetName(cdnHost, netip.MustParseAddr("203.0.113.2"))
+		r.reset()
+		r.resolveFor(c, time.Minute, 1, 10*time.Second)
+
+		if got := r.count("dial " + registryHost); got > 0 {
+			t.Errorf("the lookups needed %d new connections to the registry; want 0", got)
+		}
+	})
+}

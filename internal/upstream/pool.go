@@ -7,7 +7,6 @@ import (
 	"net/http"
 	"net/http/httptrace"
 	"net/url"
-	"strings"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -15,6 +14,7 @@ import (
 	"golang.org/x/time/rate"
 
 	"github.com/pullonce/pullonce/internal/support/hostnet"
+	"github.com/pullonce/pullonce/internal/support/recent"
 )
 
 // A pool opens a burst of up to preconnectBurst early connections, and then one per preconnectInterval.
@@ -52,7 +52,7 @@ func newPool(transport *http.Transport, host hostnet.Network) *pool {
 		conns:       map[string]int{},
 	}
 	p.transport.Store(transport)
-	p.moves = &moveWatcher{host: host, moved: p.retireAll}
+	p.moves = &moveWatcher{host: host, moved: p.retireAll, included: recent.NewSet[string](moveWatchTTL)}
 
 	dial := transport.DialContext
 	transport.DialContext = func(ctx context.Context, network, address string) (net.Conn, error) {
@@ -68,8 +68,7 @@ func newPool(transport *http.Transport, host hostnet.Network) *pool {
 			return nil, err
 		}
 
-		isProxied := !strings.EqualFold(address, target.address)
-		unwatch := p.moves.watch(ctx, conn, address, isProxied)
+		unwatch := p.moves.watch(ctx, conn, target.address, address)
 		release := sync.OnceFunc(func() {
 			unwatch()
 			p.addConns(target.address, -1)
@@ -81,7 +80,12 @@ func newPool(transport *http.Transport, host hostnet.Network) *pool {
 }
 
 func (p *pool) roundTrip(req *http.Request) (*http.Response, error) {
-	ctx := context.WithValue(req.Context(), dialTargetKey{}, dialTarget{address: hostPort(req.URL)})
+	address := hostPort(req.URL)
+	if req.Context().Value(blobStorageKey{}) == nil {
+		p.moves.included.Add(address)
+	}
+
+	ctx := context.WithValue(req.Context(), dialTargetKey{}, dialTarget{address: address})
 	return p.transport.Load().RoundTrip(req.WithContext(ctx))
 }
 

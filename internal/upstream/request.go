@@ -311,6 +311,10 @@ func (c *Client) sendTo(ctx context.Context, r request, target *url.URL, authori
 		}
 	}
 
+	if r.kind.isForBlob() && !sameOrigin(target, c.base) {
+		ctx = context.WithValue(ctx, blobStorageKey{}, true)
+	}
+
 	resp, err := r.authorizer.roundTrip(ctx, req)
 	if err == nil && sameOrigin(target, c.base) {
 		c.recordQuota(r, resp)
