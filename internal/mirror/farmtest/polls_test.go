@@ -147,7 +147,8 @@ func TestUnpinRetriesUnrecordedLookup(t *testing.T) {
 			inMirrorFarm(t, func(m mirrorFarm) {
 				good := m.publish(m.Nodes...)
 				m.Push("latest", "faulty")
-				testfarm.RunImageCommand(m.T, m.Farm, imageapi.SetPin, latestImage+"@"+path.Base(good), imageapi.Request{})
+				rolledBack := latestImage + "@" + path.Base(good)
+				testfarm.RunImageCommand(m.T, m.Farm, imageapi.SetPin, rolledBack, imageapi.Request{})
 				testfarm.WarmAll(m.T, m.Farm, latestImage, testfarm.Hour)
 				fixed := m.Push("latest", "fixed")
 				m.Want(http.StatusOK, "", fixed, m.Agent)

@@ -63,7 +63,8 @@ func TestRemovalAppliesToRenewedLink(t *testing.T) {
 
 		time.Sleep(time.Minute)
 		m.restrict("alice")
-		testfarm.RunImageCommand(t, m.Farm, imageapi.Remove, testfarm.SecretRepo+"@"+path.Base(manifest), imageapi.Request{})
+		name := testfarm.SecretRepo + "@" + path.Base(manifest)
+		testfarm.RunImageCommand(t, m.Farm, imageapi.Remove, name, imageapi.Request{})
 		time.Sleep(record.MaxTTL)
 		m.Want(http.StatusOK, "", manifest, m.Agent)
 		time.Sleep(time.Minute)
