@@ -42,7 +42,7 @@ type apiRootChecks struct {
 	mu        sync.Mutex
 	learnedAt time.Time // when learnAPIRoot last started a request; zero if the next one is due
 	stop      func()    // cancels that request and waits for it; nil once it has completed
-	wasLost   bool      // the API root has been lost since learnAPIRoot last got a response
+	wasLost   bool      // the API root has been lost, and learnAPIRoot has not found it since
 	last      apiRootResult
 }
 
@@ -53,19 +53,18 @@ type apiRootResult struct {
 }
 
 // learnAPIRoot is called after the registry has supplied a manifest from the repository at path. It sends a request in
-// the background, at most once per apiRootCheckInterval. A registry that uses tokens gets none once it is known to have
-// an API root.
+// the background, at most once per apiRootCheckInterval. A registry that uses tokens is assumed to have an API root,
+// and gets no request unless that page has returned a plain 404.
 func (c *Client) learnAPIRoot(ctx context.Context, path string) {
 	if c.cfg.APIRoot == nil {
 		return
 	}
-	usesTokens := c.lastChallenge.get(path).scheme == schemeBearer
-	isKnown := c.IsDockerHub() || (usesTokens && c.cfg.APIRoot.Exists())
+	usesTokens := c.lastChallenge.get(path).scheme == schemeBearer // engines get the challenge from the API root
 
 	checks := &c.apiRoot
 	checks.mu.Lock()
 	checks.last.isLost = false // the registry is back
-	isKnown = isKnown && !checks.wasLost
+	isKnown := usesTokens && !checks.wasLost
 	if !isKnown && checks.stop == nil && time.Since(checks.learnedAt) >= apiRootCheckInterval {
 		c.startAPIRootCheck(ctx)
 	}
@@ -92,15 +91,14 @@ func (c *Client) startAPIRootCheck(ctx context.Context) {
 		defer cancel()
 
 		err := c.getAPIRoot(ctx)
-		isConclusive := err == nil || errors.Is(err, oci.ErrNotFound)
-		if isConclusive {
+		if err == nil || errors.Is(err, oci.ErrNotFound) {
 			c.cfg.APIRoot.Set(err == nil)
 		}
 
 		checks.mu.Lock()
 		defer checks.mu.Unlock()
 		checks.stop = nil
-		checks.wasLost = checks.wasLost && !isConclusive
+		checks.wasLost = checks.wasLost && err != nil
 	}()
 }
 

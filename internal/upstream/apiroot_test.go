@@ -3,6 +3,7 @@ package upstream_test
 import (
 	"errors"
 	"net/http"
+	"path"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -12,7 +13,7 @@ import (
 	"github.com/pullonce/pullonce/internal/upstream"
 )
 
-// otherRegistryHost serves a registry that is not Docker Hub, whose API root needs no check.
+// otherRegistryHost serves a registry that is not Docker Hub.
 const otherRegistryHost = cdnHost
 
 type rootMemory struct{ exists atomic.Bool }
@@ -102,29 +103,26 @@ func TestAPIRootCheckDoesNotDelayLookup(t *testing.T) {
 	})
 }
 
-// A server may require tokens and still have no API root. Its deleted tags must disappear (P16).
-func TestAPIRootOfTokenRegistryIsCheckedOnce(t *testing.T) {
-	for name, tc := range map[string]struct {
-		root    http.HandlerFunc
-		hasRoot bool
-	}{
-		"registry":     {serveRegistry, true},
-		"static files": {http.NotFound, false},
-	} {
-		t.Run(name, func(t *testing.T) {
-			withDistantRegistry(t, func(t *testing.T, r *distantRegistry) {
-				c, memory := r.rootClient(false, tc.root, serveRegistry)
-				r.resolveFor(c, time.Minute, 1, 10*time.Second)
-				if got := memory.Exists(); got != tc.hasRoot {
-					t.Errorf("Exists() = %t; want %t", got, tc.hasRoot)
-				}
-
-				r.reset()
-				r.resolveFor(c, 3*time.Hour, 1, 70*time.Minute)
-				if got := r.count("root"); tc.hasRoot && got > 0 {
-					t.Errorf("later lookups sent %d requests for /v2/; want 0", got)
-				}
-			})
+// A server may require tokens and still have no API root. Its deleted tags must disappear once it has supplied a
+// manifest while that page was missing (P16).
+func TestAPIRootOfTokenRegistryCanBeAbsent(t *testing.T) {
+	withDistantRegistry(t, func(t *testing.T, r *distantRegistry) {
+		c, _ := r.rootClient(false, http.NotFound, func(w http.ResponseWriter, q *http.Request) {
+			if path.Base(q.URL.Path) == "deleted" {
+				http.NotFound(w, q)
+				return
+			}
+			serveRegistry(w, q)
 		})
-	}
+		r.resolveFor(c, time.Minute, 1, 10*time.Second)
+		if got := r.count("root"); got > 0 {
+			t.Errorf("successful lookups sent %d requests for /v2/; want 0", got)
+		}
+
+		_, _, _ = c.Resolve(t.Context(), repo, "deleted", nil)
+		r.resolveFor(c, time.Minute, 1, 10*time.Second)
+		if _, _, err := c.Resolve(t.Context(), repo, "deleted", nil); !errors.Is(err, oci.ErrNotFound) {
+			t.Errorf("Resolve of a deleted tag = %v; want %v", err, oci.ErrNotFound)
+		}
+	})
 }
