@@ -92,6 +92,7 @@ func TestPinReportsTagsThatDidNotMove(t *testing.T) {
 
 		wantFailure := func(want string) {
 			t.Helper()
+			time.Sleep(time.Second) // otherwise, the command could reach the node before the engine's new report
 			failed := testfarm.RunImageCommand(t, f, imageapi.SetPin, next.String(), imageapi.Request{}).Failed
 			if len(failed) != 1 || !strings.Contains(failed[0].Error, want) {
 				t.Errorf("failed hosts = %+v; want one with %q", failed, want)
