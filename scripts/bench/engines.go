@@ -69,7 +69,7 @@ func launchContainerd(ctx context.Context, h *netfarm.Host, mirrors []string) (p
 		hosts["docker.io"] += fmt.Sprintf("[host.%q]\n  capabilities = [\"pull\", \"resolve\"]\n", url)
 	}
 
-	containerd, err := h.StartCRI(ctx, hosts)
+	containerd, err := h.StartCRIForMockHub(ctx, hosts)
 	if err != nil {
 		return nil, err
 	}

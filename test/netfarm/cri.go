@@ -23,6 +23,19 @@ func (h *Host) StartCRI(ctx context.Context, hosts map[string]string) (*Containe
 	return h.startCRI(ctx, hosts, "", nil)
 }
 
+// withoutDestinationPolicy lets containerd 2 follow the node's challenge to the mock Docker Hub's token service. Unlike
+// the real service, it has a private address, and the node never relays requests for Docker Hub.
+const withoutDestinationPolicy = `[plugins."io.containerd.transfer.v1.local"]
+  enforce_destination_policy = false
+[plugins."io.containerd.cri.v1.images"]
+  enforce_local_pull_destination_policy = false
+`
+
+// StartCRIForMockHub is like StartCRI, but the daemon can pull the mock Docker Hub's private images through a node.
+func (h *Host) StartCRIForMockHub(ctx context.Context, hosts map[string]string) (*Containerd, error) {
+	return h.startCRI(ctx, hosts, withoutDestinationPolicy, nil)
+}
+
 // startCRI is like StartCRI but appends settings to config.toml and prefixes the command line with wrapper.
 func (h *Host) startCRI(
 	ctx context.Context, hosts map[string]string, settings string, wrapper []string,

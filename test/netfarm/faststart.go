@@ -243,14 +243,6 @@ func (e *Engine) proxyPlugin() string {
 `, engineconfig.Snapshotter, e.snapshotterSocket(), e.SnapshotterDir())
 }
 
-// withoutDestinationPolicy lets containerd 2 follow the node's challenge to the mock Docker Hub's token service. Unlike
-// the real service, it has a private address, and the node never relays requests for Docker Hub.
-const withoutDestinationPolicy = `[plugins."io.containerd.transfer.v1.local"]
-  enforce_destination_policy = false
-[plugins."io.containerd.cri.v1.images"]
-  enforce_local_pull_destination_policy = false
-`
-
 func (e *Engine) startCRI(ctx context.Context) (err error) {
 	settings := e.proxyPlugin() + withoutDestinationPolicy
 	if e.spec.P2pengine != "" {
