@@ -80,7 +80,7 @@ func (b *blobs) unhide(e *entry) bool {
 	return true
 }
 
-// hidden returns the entry for d if it is hidden, or nil otherwise.
+// hidden returns the entry for d if the blob is inaccessible or quarantined, or nil otherwise.
 func (b *blobs) hidden(d oci.Digest) *entry {
 	b.mu.Lock()
 	defer b.mu.Unlock()

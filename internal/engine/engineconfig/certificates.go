@@ -14,9 +14,11 @@ import (
 	"github.com/BurntSushi/toml"
 )
 
-// CertificateProblem describes a certificate that was added, renamed or removed after its hosts.toml was written, and
-// how to correct it. It returns "" if there is none. It checks the files in Docker's and containerd's default
-// directories that list the node's port or are guards. host is the host's root directory.
+// CertificateProblem returns a warning if a certificate was added, renamed or removed after the hosts.toml file in its
+// directory was written. The warning includes the command that corrects the file. It returns "" if nothing has changed.
+//
+// It searches the default certs.d directories of Docker and containerd under host, the host's root directory, and
+// checks only the files that list the node's port or contain the guard host that setup adds.
 func CertificateProblem(host fs.FS, port string) string {
 	check := certificateCheck{files: host, mountPath: "/", port: port, stat: fs.Stat}
 	return cmp.Or(

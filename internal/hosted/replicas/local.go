@@ -144,7 +144,7 @@ func (l *localBlobs) usedAfter(d oci.Digest, t time.Time) bool {
 // keep marks blob d as hosted and recently used. It returns oci.ErrNotFound if the blob is not in the store.
 func (l *localBlobs) keep(d oci.Digest) error { return l.keepFor(d, "") }
 
-// keepFor is like keep, but preserves the given upload's claim.
+// keepFor is like keep, but if the given upload has claimed d, the upload can still discard it.
 func (l *localBlobs) keepFor(d oci.Digest, upload string) error {
 	s := l.lock(d)
 	defer s.mu.Unlock()
