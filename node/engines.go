@@ -1,6 +1,7 @@
 package node
 
 import (
+	"cmp"
 	"net"
 	"os"
 	"slices"
@@ -51,7 +52,7 @@ func (n *Node) addSurvey(s *adminapi.NodeStatus) {
 	s.ProxyProblem = survey.ProxyProblem
 	s.OverrideProblem = survey.OverrideProblem
 	s.SetupProblem = survey.SetupProblem
-	s.SetupNotice = survey.SetupNotice
+	s.SetupNotice = cmp.Or(n.plainLogins.notice(n.cfg.Hosted.Prefix), survey.SetupNotice)
 	s.CertificateProblem = n.certificateProblem()
 
 	isServerPod := n.cfg.InPod && n.server

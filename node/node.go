@@ -55,21 +55,22 @@ type Node struct {
 	metrics *prometheus.Registry
 
 	// Core cache components.
-	self      member.Member  // this node's member record at startup
-	dirGuard  dirguard.Guard // detects a replaced data directory
-	store     *blobstore.Store
-	trust     *trust.Trust
-	upstreams *mirror.Upstreams
-	gossip    *gossip.Gossip
-	directory *directory
-	network   *peers.Network
-	streams   *peers.StreamListener // accepts Raft connections from the peer port
-	tracker   *tracker.Tracker
-	transfers *transfer.Manager
-	mirror    *mirror.Mirror
-	copier    *tracker.Copier // nil on an agent
-	pulls     *recorder.Recorder
-	drainer   *drain.Drainer
+	self        member.Member  // this node's member record at startup
+	dirGuard    dirguard.Guard // detects a replaced data directory
+	store       *blobstore.Store
+	trust       *trust.Trust
+	upstreams   *mirror.Upstreams
+	gossip      *gossip.Gossip
+	directory   *directory
+	network     *peers.Network
+	streams     *peers.StreamListener // accepts Raft connections from the peer port
+	tracker     *tracker.Tracker
+	transfers   *transfer.Manager
+	mirror      *mirror.Mirror
+	copier      *tracker.Copier // nil on an agent
+	plainLogins plainLogins
+	pulls       *recorder.Recorder
+	drainer     *drain.Drainer
 
 	// Hooks registered by the attach functions.
 	tasks     []func(context.Context) error

@@ -168,6 +168,9 @@ func (n *Node) openRegistry(ctx context.Context) error {
 		n.cfg.Registry.BlobLocation = n.mirror.BlobLocation
 	}
 	n.cfg.Registry.Pulls = n.pulls
+	if n.canServeLoopbackTLS() { // otherwise, clients have no alternative
+		n.cfg.Registry.OnPlainLogin = n.plainLogins.record
+	}
 	n.cfg.Registry.LocalCertFile = engineconfig.NodeCertificateFile
 	n.cfg.Registry.IsPinned = n.pins.IsTagPinned
 	n.cfg.Registry.Tokens = tokenRelay{n}

@@ -29,6 +29,11 @@ contents:
   - {src: packaging/systemd/p2pd-ports.service, dst: /usr/lib/systemd/system/p2pd-ports.service}
   - {src: packaging/systemd/p2pengine.service, dst: /usr/lib/systemd/system/p2pengine.service}
   - {src: ../p2pd-ports.service, dst: /usr/lib/systemd/system/sockets.target.wants/p2pd-ports.service, type: symlink}
+  - {src: packaging/systemd/p2pd-setup.service, dst: /usr/lib/systemd/system/p2pd-setup.service}
+  - {src: packaging/systemd/p2pd-setup.timer, dst: /usr/lib/systemd/system/p2pd-setup.timer}
+  - {src: ../p2pd-setup.timer, dst: /usr/lib/systemd/system/timers.target.wants/p2pd-setup.timer, type: symlink}
+  - {src: packaging/systemd/p2pd-hosts.service, dst: /usr/lib/systemd/system/p2pd-hosts.service}
+  - {src: ../p2pd-hosts.service, dst: /usr/lib/systemd/system/multi-user.target.wants/p2pd-hosts.service, type: symlink}
   - {src: packaging/systemd/p2pd-proxy.service, dst: /usr/lib/systemd/system/p2pd-proxy.service}
   - {src: packaging/systemd/p2pd-proxy.socket, dst: /usr/lib/systemd/system/p2pd-proxy.socket}
   - {src: ../p2pd-proxy.socket, dst: /usr/lib/systemd/system/sockets.target.wants/p2pd-proxy.socket, type: symlink}

@@ -128,6 +128,7 @@ func (h *Handler) serve(w *response, r *http.Request) error {
 			"cross-origin browser requests are not allowed; to open this registry in a browser, use localhost")
 	}
 
+	h.notePlainLogin(r)
 	r, err := h.withCaller(r)
 	if err != nil {
 		wire.LimitBody(w, r, h.cfg.ReadHeaderTimeout)

@@ -141,3 +141,16 @@ func usesTLS(r *http.Request) bool {
 	local, isLocal := r.Context().Value(connKey{}).(*localTLSConn)
 	return r.TLS != nil || (isLocal && local.secure != nil)
 }
+
+// notePlainLogin calls Config.OnPlainLogin if it applies to r. A Host header without a port comes from the registry
+// proxy or from a client on port 80, neither of which can use TLS.
+func (h *Handler) notePlainLogin(r *http.Request) {
+	if h.cfg.OnPlainLogin == nil || r.Header.Get("Authorization") == "" || usesTLS(r) {
+		return
+	}
+
+	_, isLocal := r.Context().Value(connKey{}).(*localTLSConn)
+	if host, _, err := net.SplitHostPort(r.Host); err == nil && isLocal && host == h.cfg.Names.HostedPrefix {
+		h.cfg.OnPlainLogin(r.UserAgent())
+	}
+}

@@ -34,7 +34,7 @@ them with sudo systemctl restart p2pd.
 // warnAboutMirrors prints a warning if the engine has existing mirrors that the farm would bypass.
 func (a *app) warnAboutMirrors(e engineconfig.Engine, mirrors []engineconfig.ExistingMirror) {
 	if e.IsHostsDir && len(mirrors) > 0 {
-		a.inform("warning: the farm bypasses containerd's existing mirror unless you have configured it as an "+
+		a.inform("warning: containerd has an existing mirror, which the farm uses only if you configure it as an "+
 			"upstream; see %s", doctor.ExistingMirrorGuide)
 		return
 	}
@@ -62,9 +62,10 @@ func existingMirrorsText(engine string, mirrors []engineconfig.ExistingMirror) s
 }
 
 // skipExistingMirrors returns m without the registries that setup must skip because they already have a mirror. It
-// records them in p.skipped. If the operator explicitly configured one of them as an upstream, it also sets p.failure.
+// records them in p.skipped. If the operator explicitly configured one of them as an upstream, it also sets p.failure,
+// except in a pod, which must start regardless.
 func (p *setupPlan) skipExistingMirrors(
-	m engineconfig.Mirror, mirrors []engineconfig.ExistingMirror,
+	e engineconfig.Engine, m engineconfig.Mirror, mirrors []engineconfig.ExistingMirror,
 ) engineconfig.Mirror {
 	for _, x := range mirrors {
 		if !x.BlocksSetup {
@@ -74,14 +75,14 @@ func (p *setupPlan) skipExistingMirrors(
 		reason := "the farm would bypass the existing mirror " + x.URL
 		p.skipped = append(p.skipped,
 			engineconfig.Route{Registry: x.Registry, Coverage: engineconfig.BypassesFarm, Reason: reason})
-		if slices.Contains(m.Upstreams, x.Registry) {
+		if slices.Contains(m.Upstreams, x.Registry) && !e.IsHostsDir {
 			p.failure = cmp.Or(p.failure, fmt.Errorf(
 				"%s was not set up, because %s: set its \"url\" (see the warning above), restart p2pd, and "+
 					"repeat this command",
 				x.Registry, reason))
 		}
 
-		m = m.Skip(x.Registry)
+		m = m.Keeping(x)
 	}
 	return m
 }

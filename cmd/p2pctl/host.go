@@ -34,9 +34,12 @@ const setupHelp = `p2pctl setup configures a container engine to use this host's
 preserves all other settings, and reloads the engine. It then tests each mirrored registry
 and reports which pulls use the farm. If a test pull does not reach the node, setup restores
 the original files. It also tests the node's own addresses, such as localhost:5000, and
-fails if the engine cannot pull from them. Run it as root. The command is safe to repeat; run
-it again after you add a registry certificate, change registry-mirrors or
-insecure-registries, or upgrade Docker.
+fails if the engine cannot pull from them. Run it as root. The command is safe to repeat. A
+timer applies your later blocks, mirrors and certificates to the files that setup wrote. Run
+setup again after you upgrade Docker, or when p2pctl status asks for it.
+
+--hosted also lets the engine push and pull hosted images. Without an engine, it sets up all
+installed engines. Except for containerd, it adds farm.internal to /etc/hosts.
 
 --registry HOST first adds a registry to "upstreams" in p2pd.yaml and restarts p2pd. If the
 Docker proxy is enabled, setup updates it too. Without an engine, setup changes only the
@@ -64,16 +67,17 @@ Set up Docker's mirror first, and review the output of --dry-run.
 --containers also lets engines and builders inside containers pull through the node, on
 port 5020. It adds a line to p2pd.yaml and restarts p2pd.
 
-To disable --proxy, --fast-start or --containers but keep the mirror, add --undo.
+To disable --hosted, --proxy, --fast-start or --containers but keep the mirror, add --undo.
 
 In a pod, set --hosts-dir to the directory in containerd's config_path. setup then changes
 only the files in that directory and does not restart anything. If you list several
 directories separated by colons, setup reads all of them but modifies only the first.`
 
 type setupOptions struct {
-	undo, dryRun, yes            bool
+	undo, dryRun, yes, hosted    bool
 	proxy, fastStart, containers bool
 	reload, hostsDir, socket     string
+	refresh                      string
 	registries                   []string
 	wait                         time.Duration
 	given                        engineconfig.Mirror
@@ -93,6 +97,7 @@ func (o *setupOptions) addFlags(flags *pflag.FlagSet) {
 		"with --fast-start: \"keep\" or \"skip\" the original layers; with \"skip\", pulls are faster, but you "+
 			"cannot save or push the images")
 
+	flags.BoolVar(&o.hosted, "hosted", false, "also allow the engine to push and pull hosted images")
 	flags.BoolVar(&o.containers, "containers", false, "also allow containers on this host to pull through the node")
 	flags.BoolVar(&o.dryRun, "dry-run", false, "show the changes without applying them")
 	flags.StringVar(&o.reload, "reload", "", "shell `command` to run instead of systemctl to reload the engine")
@@ -109,7 +114,15 @@ func newSetup(a *app) *cobra.Command {
 		ValidArgs: engineNames(),
 		Args:      cobra.MatchAll(cobra.MaximumNArgs(1), cobra.OnlyValidArgs),
 		RunE: a.command(func(ctx context.Context, args []string) error {
+			if o.refresh != "" {
+				return a.refresh(ctx, refreshMode(o.refresh))
+			}
+			defer engineconfig.Lock()()
+
 			name := strings.Join(args, "")
+			if name == "" && o.hosted && len(o.registries) == 0 {
+				return a.setUpAllHosted(ctx, o)
+			}
 			return o.withAdvice(name, a.setup(ctx, name, o))
 		}),
 	}
@@ -137,6 +150,12 @@ func newSetup(a *app) *cobra.Command {
 		_ = cmd.Flags().MarkHidden(name) // used only by the Helm chart
 	}
 
+	cmd.Flags().StringVar(&o.refresh, "refresh", "", "update the files that setup derived from other settings")
+	_ = cmd.Flags().MarkHidden("refresh") // used only by the systemd units
+
+	for _, other := range []string{"fast-start", "hosts-dir", "mirror"} {
+		cmd.MarkFlagsMutuallyExclusive("hosted", other)
+	}
 	cmd.MarkFlagsRequiredTogether("mirror", "upstreams")
 	for _, other := range []string{"fast-start", "hosts-dir", "mirror"} {
 		cmd.MarkFlagsMutuallyExclusive("containers", other)
@@ -170,7 +189,7 @@ func (a *app) setup(ctx context.Context, name string, o setupOptions) error {
 			return err
 		}
 	case name == "":
-		return usageError("specify an engine (%s), or --registry", strings.Join(engineNames(), ", "))
+		return usageError("specify an engine (%s), --hosted or --registry", strings.Join(engineNames(), ", "))
 	default:
 		plan, err := a.planSetup(ctx, name, o)
 		if err != nil {
@@ -198,6 +217,7 @@ func (o setupOptions) engine(name string) (engineconfig.Engine, error) {
 	}
 
 	e.Wait = o.wait
+	e.Hosted = o.hosted
 	if o.reload != "" {
 		e.Reload = o.reload
 		e.HasCustomReload = true
@@ -212,6 +232,12 @@ func (a *app) planSetup(ctx context.Context, name string, o setupOptions) (setup
 	}
 
 	switch {
+	case o.hosted && e.IsHostsDir:
+		return setupPlan{}, usageError("--hosted cannot be used in a pod, where the Helm chart sets up hosted images")
+	case o.hosted && o.undo && (o.proxy || o.containers):
+		return setupPlan{}, usageError("--undo disables one feature at a time: run a separate command for --hosted")
+	case o.hosted && o.undo:
+		return hostedUndo(e)
 	case o.fastStart:
 		plan, err := a.fastStartSetup(ctx, e, o.given, o.reload, o.originals, o.undo)
 		if len(plan.changes) > 0 && e.MayQueryOtherDaemon() && !o.yes {
@@ -292,18 +318,24 @@ func (a *app) mirrorSetup(
 		return plan, err
 	}
 
+	e = plan.checkHosted(ctx, e, m)
+	if e.UsesRegistriesConf() {
+		m.InUse, _ = e.ImageRegistries(ctx) // Apply reports an engine that does not respond
+	}
 	if plan.changes, err = e.Plan(ctx, m); err != nil {
 		return plan, err
 	}
 	e, restart, err := e.PlanRestart(ctx, m, plan.changes)
 
 	var routes []engineconfig.Route
-	plan.done = e.Name + " uses the mirror at " + m.Address + "."
+	plan.done = e.Name + " uses the mirror at " + m.Address + "." + hostedAdvice(e, m)
 	plan.apply = func(ctx context.Context, changes []engineconfig.Change) (err error) {
 		if err := a.reservePorts(ctx, m); err != nil {
 			return err
 		}
-		routes, err = e.Apply(ctx, m, changes)
+		if routes, err = e.Apply(ctx, m, changes); err == nil && !e.IsHostsDir {
+			engineconfig.StartRefreshes(ctx)
+		}
 		if m.NotRunning { // no test pull was possible, so report only routes that bypass the farm
 			routes = slices.DeleteFunc(routes, func(r engineconfig.Route) bool {
 				return r.Coverage != engineconfig.BypassesFarm
@@ -358,7 +390,7 @@ func (a *app) checkUpstreams(
 
 	existing := e.ExistingMirrors(ctx, m, plan.unreachable, withProxy)
 	a.warnAboutMirrors(e, existing)
-	m = plan.skipExistingMirrors(m.Without(plan.unreachable), existing)
+	m = plan.skipExistingMirrors(e, m.Without(plan.unreachable), existing)
 	return m, plan, cmp.Or(err, ctx.Err())
 }
 

@@ -441,6 +441,7 @@ func (a *app) setUpEngines(ctx context.Context, engines []engineconfig.Engine, o
 		a.inform("no container engine is installed: run sudo p2pctl setup ENGINE after you install one")
 	}
 
+	defer engineconfig.Lock()()
 	var failures []error // keep going, so that the remaining engines still get the mirror
 	for _, e := range engines {
 		for _, step := range o.stepsFor(e) {
@@ -468,6 +469,7 @@ func (o joinOptions) stepsFor(e engineconfig.Engine) []setupOptions {
 	mirror := setupOptions{yes: o.yes, reload: o.reload, wait: o.wait}
 	fastStart := mirror
 	mirror.containers = o.containers
+	mirror.hosted = o.hosted && (!o.proxy || e.Name != "docker") // the proxy provides hosted images itself
 	fastStart.fastStart = true
 	fastStart.originals = o.originals
 

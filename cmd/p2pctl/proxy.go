@@ -88,7 +88,9 @@ func (a *app) proxySetup(
 		if err != nil {
 			return err
 		}
-		routes, err = e.Apply(ctx, m, mirror)
+		if routes, err = e.Apply(ctx, m, mirror); err == nil {
+			engineconfig.StartRefreshes(ctx)
+		}
 		return err
 	}
 

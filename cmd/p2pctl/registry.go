@@ -97,6 +97,8 @@ func (o setupOptions) checkRegistries(engine string) error {
 	case o.fastStart || o.containers || o.originals != "":
 		return usageError("--registry cannot be combined with the flags for fast start or containers: " +
 			"run a separate command for each")
+	case o.hosted && engine == "":
+		return usageError("--hosted and --registry together need an engine, as in p2pctl setup docker")
 	case o.proxy && engine != "docker":
 		return usageError("--proxy is supported only for docker: run p2pctl setup docker --proxy --registry HOST")
 	}

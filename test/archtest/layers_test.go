@@ -18,7 +18,7 @@ var layers = [][]string{
 	{"internal/oci", "internal/farm/member", "internal/farm/lane"},
 	{
 		"internal/blobstore/piece", "internal/imageapi", "internal/auth", "internal/pulls",
-		"internal/engine/dockerproxy",
+		"internal/engine/dockerproxy", "internal/engine/etchosts", "internal/engine/registriesconf",
 	},
 	{
 		"transfer/swarm", "ring", "internal/blobstore", "internal/auth/access", "internal/engine/engineconfig",

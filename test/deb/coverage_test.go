@@ -114,9 +114,9 @@ func (e *attackedEngine) testContainerdCoverage(t *testing.T) {
 	h.run(setup)
 	e.checkCoverage(t, "containerd"+forAll, publicHub, privateHub, publicGHCR, privateGHCR)
 
-	// As engines.md advises, undoing and repeating the setup applies a _default file that was added later.
+	// Setup copies a _default file that was added later, and ignores its mirror, which does not respond.
 	h.run("mkdir " + dir + `/_default && echo '[host."https://later.invalid"]' >` + dir + "/_default/hosts.toml")
-	h.run(setup + " --undo && " + setup + " && grep later.invalid " + dir + "/docker.io/hosts.toml")
+	h.run(setup + " && grep later.invalid " + dir + "/docker.io/hosts.toml")
 
 	h.run("echo '[host]' >" + dir + "/ghcr.io/hosts.toml")
 	e.checkCoverage(t, "containerd"+usesFarm+"only for images from some mirrored registries", publicHub, privateHub)
@@ -158,12 +158,13 @@ func (e *attackedEngine) testPodmanCoverage(t *testing.T) {
 	e.checkCoverage(t, "Podman"+forPublic, publicHub, publicGHCR)
 
 	const conf, entry = "/etc/containers/registries.conf", "[[registry]]\nprefix = %q\nlocation = %q\nblocked = %t\n"
-	const warning = "overrides a block or redirect for quay.io: run sudo p2pctl setup podman --undo, and then"
-	const repeatSetup = "p2pctl setup podman --undo && p2pctl setup podman --reload-timeout 3m"
+	const warning = "overrides a block or redirect for quay.io: run sudo p2pctl setup podman"
+	const repeatSetup = "p2pctl setup podman --reload-timeout 3m"
+	h.run("systemctl stop p2pd-setup.timer p2pd-setup.service") // the timer would end the warning
 	h.write(conf, fmt.Sprintf(entry, "quay.io", "quay.io", true))
 	h.run("chmod 644 " + conf)
 	h.mustExit(3, "p2pctl status", warning)
-	h.mustExit(3, `p2pctl doctor --image ""`, "overrides a block or redirect for quay.io", "setup podman --undo")
+	h.mustExit(3, `p2pctl doctor --image ""`, "overrides a block or redirect for quay.io", "setup podman")
 
 	h.run(repeatSetup)
 	h.mustExit(0, "p2pctl status", "Podman"+forPublic)
@@ -171,5 +172,5 @@ func (e *attackedEngine) testPodmanCoverage(t *testing.T) {
 
 	// As the runbook explains, setup rejects a redirect of Docker Hub.
 	h.write(conf, fmt.Sprintf(entry, "docker.io", "ghcr.io", false))
-	h.mustExit(1, repeatSetup, "blocks or redirects docker.io")
+	h.mustExit(1, repeatSetup, "redirects docker.io")
 }

@@ -50,7 +50,7 @@ type guideFarm struct {
 	page  *docpage.Page
 	hosts []*netfarm.Host
 	// The guide's commands and files that several hosts use.
-	hostsLine, dockerPush, addPuller, dockerPull, hostsTOML, ctr string
+	setup, dockerPush, addPuller, dockerPull, hostsTOML, ctr string
 }
 
 // Each client in docs/hosted.md must be able to log in, push, and pull what another client pushed. Without credentials,
@@ -109,12 +109,19 @@ func newGuideFarm(t *testing.T, w *world, size int) *guideFarm {
 		t:          t,
 		page:       page,
 		hosts:      w.hosts(t, "h", size),
-		hostsLine:  page.Take("/etc/hosts"),
+		setup:      page.Take("setup --hosted"),
 		dockerPush: page.Take("docker login"),
 		addPuller:  page.Take("user add puller"),
 		dockerPull: page.Take("docker pull"),
-		hostsTOML:  page.Take("override_path"),
+		hostsTOML:  docpage.Read(t, "../../docs/engines.md").Take("/v2/farm.internal"),
 		ctr:        page.Take("ctr images"),
+	}
+
+	for _, h := range f.hosts { // like the package, let setup share a certificate with the node
+		etc, err := h.CopyEtc(w.ctx)
+		must(t, err)
+		dir := filepath.Join(etc, "p2pd")
+		must(t, errors.Join(os.RemoveAll(dir), os.Mkdir(dir, 0o750), os.Chmod(dir, 0o750|os.ModeSetgid)))
 	}
 
 	env := []string{"P2PD_HOSTED_ANONYMOUS_WRITES=false"}
@@ -133,11 +140,13 @@ func newGuideFarm(t *testing.T, w *world, size int) *guideFarm {
 	return f
 }
 
-// newShell returns a shell on host i, which has the guide's line in /etc/hosts and takes its engines from programs.
+// newShell returns a shell on host i, which takes its engines from programs. It runs the guide's setup command before
+// any engine is installed, so that the command adds only the name and the certificate. test/deb covers the rest.
 func (f *guideFarm) newShell(i int, engine, programs string) *shell {
 	f.hosts[i].UsePrograms(programs)
 	s := newShell(f.t, f.world, f.hosts[i], engine)
-	s.run("echo " + alicePassword + " >password.txt; PATH=$PATH:$REAL\n" + f.hostsLine)
+	delete(s.binds, "/etc/p2pd")
+	s.run("echo " + alicePassword + " >password.txt\n" + f.setup)
 	return s
 }
 
@@ -220,7 +229,6 @@ func (f *guideFarm) containersTools(s *shell) (podman, buildah, skopeo guideClie
 	policy, err := os.ReadFile("/etc/containers/policy.json")
 	must(f.t, err)
 	must(f.t, os.WriteFile(filepath.Join(s.h.Dir(), "containers/policy.json"), policy, 0o644))
-	s.install(f.page.Take("[[registry]]"))
 
 	const store = "--root $HOME/%[1]s/root --runroot $HOME/%[1]s/run --storage-driver vfs"
 	for program, flags := range map[string]string{
@@ -231,6 +239,8 @@ func (f *guideFarm) containersTools(s *shell) (podman, buildah, skopeo guideClie
 		s.program(program,
 			fmt.Sprintf(`PATH=$REAL REGISTRY_AUTH_FILE=$HOME/%[1]s.json exec %[1]s `+flags+` "$@"`, program))
 	}
+
+	s.run(f.setup, "podman uses the mirror")
 
 	commands := f.page.Take("podman login")
 	client := func(program string) guideClient {
@@ -367,7 +377,7 @@ func (f *guideFarm) checkBuilder(docker guideClient) {
 
 	docker.run("cd app\n" + f.page.Take("buildx create"))
 	docker.run("docker buildx imagetools inspect farm.internal:5000/" + guideImage)
-	docker.run("docker manifest inspect --insecure farm.internal:5000/team/app100:1")
+	docker.run("SSL_CERT_FILE=/etc/pullonce/pullonce.crt docker manifest inspect farm.internal:5000/team/app100:1")
 	docker.run(docker.pull + "\ndocker buildx rm")
 }
 

@@ -26,6 +26,7 @@ type Host struct {
 	dir        string
 	file       *os.File // namespace handle
 	programs   string   // see UsePrograms
+	etc        string   // directory to mount at /etc, or ""
 	resolvConf string   // file to mount at /etc/resolv.conf, or ""
 	admin      func() (*adminclient.Client, error)
 
@@ -78,6 +79,16 @@ func (h *Host) Attach(ctx context.Context, name string, other *Host) error {
 // UsePrograms prepends dir to the host's PATH, for example to select a specific engine version. Call it before starting
 // any programs.
 func (h *Host) UsePrograms(dir string) { h.programs = dir }
+
+// CopyEtc gives the programs that start later on the host their own copy of /etc, and returns its path.
+func (h *Host) CopyEtc(ctx context.Context) (string, error) {
+	dir := filepath.Join(h.dir, "own-etc")
+	if _, err := h.Run(ctx, Spec{Args: []string{"cp", "--archive", "/etc", dir}}); err != nil {
+		return "", err
+	}
+	h.etc = dir
+	return dir, nil
+}
 
 // Resolve writes the given names to the host's /etc/hosts, replacing any names from earlier calls. The change also
 // affects running programs.

@@ -141,6 +141,9 @@ func (h *Host) enterArgs(spec Spec) []string {
 	if spec.OwnPIDs {
 		args = append(args, "own-pids")
 	}
+	if h.etc != "" {
+		args = append(args, h.etc, "/etc")
+	}
 	args = append(args, h.hostsFile(), "/etc/hosts")
 	if h.resolvConf != "" {
 		args = append(args, h.resolvConf, "/etc/resolv.conf")

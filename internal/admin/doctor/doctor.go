@@ -118,7 +118,11 @@ func Host(
 	report(checkEngines(ctx, engines, m)...)
 	if n.SetupProblem != "" {
 		cause, fix, _ := strings.Cut(n.SetupProblem, ": ")
-		report(Result{"docker", Warning, cause, fix})
+		report(Result{"setup", Warning, cause, fix})
+	}
+	if n.SetupNotice != "" {
+		cause, fix, _ := strings.Cut(n.SetupNotice, ": ")
+		report(Result{"setup", Notice, cause, fix})
 	}
 	report(checkFastStart(ctx, engines, n.Engine)...)
 

@@ -15,6 +15,7 @@ import (
 	"github.com/google/renameio/v2"
 	"github.com/rogpeppe/go-internal/diff"
 
+	"github.com/pullonce/pullonce/internal/engine/etchosts"
 	"github.com/pullonce/pullonce/internal/support/atomicfile"
 )
 
@@ -99,6 +100,21 @@ func (l *changeList) amend(root, path string, f func(Content) (Content, error)) 
 	return inFile(path, err)
 }
 
+// set is like amend, but replaces the content.
+func (l *changeList) set(root, path string, file Content) error {
+	return l.amend(root, path, func(Content) (Content, error) { return file, nil })
+}
+
+// deletes reports whether l has a change after which the file does not exist.
+func (l *changeList) deletes(path string) bool {
+	return slices.ContainsFunc(*l, func(c Change) bool { return c.Path == path && !c.After.Exists })
+}
+
+// effective returns the changes that modify a file. It reuses l's storage.
+func (l *changeList) effective() []Change {
+	return slices.DeleteFunc(*l, func(c Change) bool { return c.Before == c.After })
+}
+
 // inFile prefixes err with path. It returns nil if err is nil.
 func inFile(path string, err error) error {
 	if err == nil {
@@ -146,8 +162,13 @@ func (c Change) write() error {
 	if !c.After.Exists {
 		return inFile(c.Path, remove(dir, name))
 	}
+	if isEtcHosts(c.Path) {
+		return etchosts.Write(c.Path, c.Before.Text, c.After.Text)
+	}
 	return inFile(c.Path, replace(dir, name, c.After.Text))
 }
+
+func isEtcHosts(path string) bool { return filepath.Base(path) == filepath.Base(etchosts.Path) }
 
 // remove deletes a file below dir. A missing file is not an error.
 func remove(dir, name string) error {
@@ -163,7 +184,7 @@ func remove(dir, name string) error {
 		return err
 	}
 
-	if base := filepath.Base(name); base == hostsFile || base == trustedName {
+	if base := filepath.Base(name); base == hostsFile || base == trustedName || base == hostedNameFile {
 		// Remove the registry's directory if it is empty, because an empty directory prevents containerd from using the
 		// _default configuration.
 		_ = syscall.Rmdir(filepath.Join(dir, filepath.Dir(name)))

@@ -119,11 +119,7 @@ func (c containerdConfig) importThatConfigures(dir string, plugins ...string) (s
 // planContainerd returns the changes that make m the first host in each upstream's hosts.toml. The changes also set
 // config_path in config.toml if it is unset.
 func planContainerd(ctx context.Context, e Engine, m Mirror) ([]Change, error) {
-	var dir string
-	c, err := edit(filepath.Join(e.Dir, "config.toml"), func(text string) (edited string, err error) {
-		edited, dir, err = withConfigPath(cmp.Or(text, emptyContainerdConfig+"\n"), filepath.Join(e.Dir, "certs.d"))
-		return edited, err
-	})
+	c, dir, err := planConfigPath(e)
 	if err != nil {
 		return nil, err
 	}
@@ -134,8 +130,17 @@ func planContainerd(ctx context.Context, e Engine, m Mirror) ([]Change, error) {
 		}
 	}
 
-	files, err := hostsTree{configPath: dir}.plan(e, m, m.all())
+	files, err := e.hostsTree(dir).plan(e, m, m.all())
 	return append([]Change{c}, files...), err
+}
+
+// planConfigPath returns the change that sets config_path in config.toml if it is unset, and the resulting value.
+func planConfigPath(e Engine) (c Change, dir string, err error) {
+	c, err = edit(filepath.Join(e.Dir, "config.toml"), func(text string) (edited string, err error) {
+		edited, dir, err = withConfigPath(cmp.Or(text, emptyContainerdConfig+"\n"), filepath.Join(e.Dir, "certs.d"))
+		return edited, err
+	})
+	return c, dir, err
 }
 
 // conversionGuide explains how to move registry settings from config.toml to hosts.toml files.
@@ -310,7 +315,7 @@ func inspectContainerd(ctx context.Context, e Engine, m Mirror) (prober, error) 
 		return prober{}, err
 	}
 
-	tree := hostsTree{configPath: cmp.Or(path, filepath.Join(e.Dir, "certs.d"))}
+	tree := e.hostsTree(cmp.Or(path, filepath.Join(e.Dir, "certs.d")))
 	p := tree.fileProber(m)
 	proxy := unitProxy(ctx, "containerd.service")
 	p.settings = func(registry string) registrySettings { return tree.settings(m, registry, proxy) }

@@ -47,7 +47,10 @@ func dockerHostsDir(e Engine) string { return filepath.Join(e.Dir, "certs.d") }
 
 // hosts returns dockerd's hostsTree. The "referrers" capability requires Docker 29.1 or later.
 func (i dockerInfo) hosts(e Engine) hostsTree {
-	return hostsTree{configPath: dockerHostsDir(e), referrers: i.isAtLeast(29, 1), isAnonymous: true}
+	tree := e.hostsTree(dockerHostsDir(e))
+	tree.referrers = i.isAtLeast(29, 1)
+	tree.isAnonymous = true
+	return tree
 }
 
 // pullsWithHostsFiles reports whether "docker pull" reads hosts.toml files.
@@ -124,7 +127,11 @@ func inspectDocker(ctx context.Context, e Engine, m Mirror) (prober, error) {
 	settings := func(registry string) registrySettings {
 		s := info.hosts(e).settings(m, registry, proxy)
 		if registry == oci.DockerHub {
-			s.mirrors = append(s.mirrors, slices.DeleteFunc(slices.Clone(info.RegistryConfig.Mirrors), m.isInURL)...)
+			others := slices.DeleteFunc(slices.Clone(info.RegistryConfig.Mirrors), m.isInURL)
+			s.mirrors = append(s.mirrors, others...)
+			if startsWith(info.RegistryConfig.Mirrors, m) {
+				s.behindNode = append(s.behindNode, others...)
+			}
 		}
 		return s
 	}
@@ -199,6 +206,7 @@ type dockerInfo struct {
 	ContainersRunning  int
 	Driver             string
 	DriverStatus       [][2]string
+	HTTPProxy          string // password redacted
 	HTTPSProxy         string // password redacted
 	NoProxy            string
 	LiveRestoreEnabled bool

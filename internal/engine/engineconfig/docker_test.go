@@ -73,7 +73,7 @@ func TestSetupTreatsBuiltinUpstreamsAsOptional(t *testing.T) {
 	e, _ = engineWith(t, "podman", "registries.conf", "[[registry]]\nprefix = 'ghcr.io'\nblocked = true")
 	changes, err := e.Plan(t.Context(), m)
 	must(t, err)
-	if text := changes[0].After.Text; strings.Count(text, "prefix =") != 3 || !strings.Contains(text, "5000/quay.io") {
+	if text := changes[0].After.Text; strings.Contains(text, "ghcr.io") || !strings.Contains(text, "5000/quay.io") {
 		t.Errorf("Podman configuration with ghcr.io blocked = %q; want only Docker Hub and quay.io", text)
 	}
 

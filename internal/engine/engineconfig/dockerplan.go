@@ -25,7 +25,6 @@ func planDocker(ctx context.Context, e Engine, m Mirror) ([]Change, error) {
 		return nil, err
 	}
 
-	m = e.withAssumedPrefix(m)
 	daemon, err := planDaemonFile(e, m)
 	if err != nil {
 		return nil, err

@@ -19,7 +19,7 @@ import (
 // An ExistingMirror is a mirror that the engine used before setup. The farm bypasses it unless the operator points the
 // upstream's "url" setting at it.
 type ExistingMirror struct {
-	Registry string
+	Registry string // for Podman and CRI-O, it may include a namespace
 	URL      string // without credentials
 	CAFile   string // the CA certificate that the engine uses for the mirror, or ""
 	// BlocksSetup indicates that setup must skip the registry until the operator sets the upstream's url, rather than
@@ -27,8 +27,11 @@ type ExistingMirror struct {
 	BlocksSetup bool
 }
 
+// publicHubCache is GKE's default mirror. It serves the same images as Docker Hub, so the Helm chart may bypass it.
+const publicHubCache = "https://mirror.gcr.io"
+
 // Upstream returns the key in the node's "upstreams" setting that applies to the registry.
-func (x ExistingMirror) Upstream() string { return oci.CanonicalUpstream(x.Registry) }
+func (x ExistingMirror) Upstream() string { return upstreamOf(x.Registry) }
 
 // KeepSetting returns a YAML entry for the node's "upstreams" setting that makes the farm download from the mirror.
 func (x ExistingMirror) KeepSetting() string {
@@ -42,7 +45,7 @@ func (x ExistingMirror) KeepSetting() string {
 // registry.
 func (x ExistingMirror) BypassSetting() string {
 	// Omit the default port, because Docker Hub's default auth_realm applies only to a URL without a port.
-	host := strings.TrimSuffix(dockerproxy.Address(x.Registry), ":443")
+	host := strings.TrimSuffix(dockerproxy.Address(x.Upstream()), ":443")
 	return fmt.Sprintf("%q: {url: %q}", x.Upstream(), "https://"+host)
 }
 
@@ -57,9 +60,11 @@ func (e Engine) ExistingMirrors(
 		return nil // a dry run needs no engine; Routes reports the error later
 	}
 
-	found := make([]ExistingMirror, len(m.all()))
+	r, _, _ := e.readRecord() // Plan reports an invalid record
+	registries := append(m.all(), p.namespaces...)
+	found := make([]ExistingMirror, len(registries))
 	var checks sync.WaitGroup
-	for i, registry := range m.all() {
+	for i, registry := range registries {
 		hasFix := slices.ContainsFunc(unreachable, func(u UnreachableUpstream) bool {
 			return u.Registry == registry && u.Fix != ""
 		})
@@ -70,16 +75,7 @@ func (e Engine) ExistingMirrors(
 			continue // setup does not change how the engine pulls from this registry
 		}
 
-		checks.Go(func() {
-			x, works := p.settings(registry).existingMirror(ctx, registry)
-			// An unattended installation must be able to set up the upstreams, but can do without Docker Hub's alias.
-			isUnattended := m.NeedsPeers || m.NotRunning
-			if works && (!isUnattended || registry == oci.DockerHubHost) {
-				usesNode := e.retryProbe(func() error { return p.probe(ctx, m, registry) }) == nil
-				x.BlocksSetup = !usesNode
-			}
-			found[i] = x
-		})
+		checks.Go(func() { found[i] = e.existingMirror(ctx, m, registry, p.settings(registry), r.KeptMirrors) })
 	}
 	checks.Wait()
 
@@ -88,26 +84,54 @@ func (e Engine) ExistingMirrors(
 
 // existingMirror returns the first working mirror for registry. If none works, it returns the first mirror that
 // responds with 403, which may serve only certain repositories. Failing that, it returns the zero value.
-func (s registrySettings) existingMirror(ctx context.Context, registry string) (_ ExistingMirror, works bool) {
-	var forbidden ExistingMirror
+//
+// A mirror in kept counts as working. A pod runs setup whenever its host boots, possibly before the mirror is back.
+func (e Engine) existingMirror(
+	ctx context.Context, m Mirror, registry string, s registrySettings, kept []string,
+) (forbidden ExistingMirror) {
+	// An unattended installation on a host must be able to set up the upstreams, but can do without Docker Hub's alias.
+	mustProceed := (m.NeedsPeers || m.NotRunning) && !e.IsHostsDir && registry != oci.DockerHubHost
+
 	for _, address := range s.mirrors {
 		target, err := parseMirror(address)
-		if err != nil || oci.SameRegistry(target.Host, registry) { // mirror lists often include the registry itself
+		if err != nil || isRegistryURL(address, upstreamOf(registry)) { // mirror lists often include the registry itself
 			continue
 		}
 
 		target.User = nil
 		x := ExistingMirror{Registry: registry, URL: target.String(), CAFile: s.caFile(target.Host)}
-		result := s.ping(ctx, target)
+		result := pingResult{works: true}
+		if !slices.Contains(kept, x.URL) {
+			result = s.ping(ctx, target)
+		}
+
 		if result.works {
-			return x, true
+			isHarmless := e.IsHostsDir && x.URL == publicHubCache
+			x.BlocksSetup = !mustProceed && !isHarmless && !slices.Contains(s.behindNode, address)
+			return x
 		}
 		if result.isForbidden && forbidden.URL == "" {
 			forbidden = x
 		}
 	}
 
-	return forbidden, false
+	return forbidden
+}
+
+// Keeping returns a copy of m that skips the mirror's registry, so that the engine continues to use the mirror.
+func (m Mirror) Keeping(x ExistingMirror) Mirror {
+	m.keptMirrors = append(slices.Clone(m.keptMirrors), x.URL)
+	return m.Skip(x.Registry)
+}
+
+// leavesAlone reports whether the node must not become the first mirror for a registry or namespace that has the given
+// settings. A refresh cannot ask the operator, so it never puts the node in front of another mirror.
+func (m Mirror) leavesAlone(registry string, s registrySettings) bool {
+	isNew := func(address string) bool {
+		return !slices.Contains(s.behindNode, address) && !isRegistryURL(address, upstreamOf(registry))
+	}
+	wouldBypass := !m.hasExplicitURL(registry) && slices.ContainsFunc(s.mirrors, isNew)
+	return slices.Contains(m.skipped, registry) || (m.isRefresh && wouldBypass)
 }
 
 // parseMirror parses a mirror address from daemon.json or hosts.toml. The default scheme is HTTPS.

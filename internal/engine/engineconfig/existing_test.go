@@ -1,6 +1,7 @@
 package engineconfig
 
 import (
+	"context"
 	"errors"
 	"io"
 	"net/http"
@@ -34,8 +35,9 @@ func TestExistingMirrorBlocksSetup(t *testing.T) {
 		"first setup":        {[]string{forbidden, working}, Mirror{}, working, true},
 		"credentials in URL": {[]string{strings.Replace(working, "//", "//a:secret@", 1)}, Mirror{}, working, true},
 		"already set up":     {[]string{mirror.url(), working}, Mirror{}, working, false},
-		"node needs peers":   {[]string{working}, Mirror{NeedsPeers: true}, working, false},
-		"node not running":   {[]string{working}, Mirror{NotRunning: true}, working, false},
+		"node needs peers":   {[]string{working}, Mirror{NeedsPeers: true}, working, true},
+		"node not running":   {[]string{working}, Mirror{NotRunning: true}, working, true},
+		"restart of a pod":   {[]string{mirror.url(), working}, Mirror{NotRunning: true}, working, false},
 		"forbidden":          {[]string{forbidden}, Mirror{}, forbidden, false},
 		"explicit URL":       {[]string{working}, Mirror{ExplicitURL: []string{"docker.io"}}, "", false},
 		"web page":           {[]string{serveStatus(t, 200, "<html>")}, Mirror{}, "", false},
@@ -58,6 +60,63 @@ func TestExistingMirrorBlocksSetup(t *testing.T) {
 		if got.URL != c.wantURL || got.BlocksSetup != c.wantBlocks {
 			t.Errorf("%s: ExistingMirrors = %+v; want URL %q and BlocksSetup %v", name, got, c.wantURL, c.wantBlocks)
 		}
+	}
+}
+
+// A script may start hosts in any order, so setup on a host cannot wait for the operator's choice.
+func TestExistingMirrorAllowsUnattendedHost(t *testing.T) {
+	s := registrySettings{mirrors: []string{serveStatus(t, 404, "{}")}, caFile: func(string) string { return "" }}
+	for _, m := range []Mirror{{NeedsPeers: true}, {NotRunning: true}} {
+		if got := (Engine{}).existingMirror(t.Context(), m, "docker.io", s, nil); got.URL == "" || got.BlocksSetup {
+			t.Errorf("existingMirror with %+v = %+v; want only a warning", m, got)
+		}
+	}
+}
+
+// startPod runs the steps of the Helm chart's setup container, and reports whether docker.io then uses the node. Test
+// pulls fail, because the node starts only afterwards.
+func startPod(t *testing.T, dir string) bool {
+	t.Helper()
+	e := HostsDir(dir, "")
+	inspect := e.inspect
+	e.inspect = func(ctx context.Context, e Engine, m Mirror) (prober, error) {
+		p, err := inspect(ctx, e, m)
+		p.probe = func(context.Context, Mirror, string) error { return ErrInactive }
+		return p, err
+	}
+
+	all := Mirror{Address: mirror.Address, Upstreams: []string{"docker.io"}, NotRunning: true}
+	m := all
+	for _, x := range e.ExistingMirrors(t.Context(), m, nil, false) {
+		if x.BlocksSetup {
+			m = m.Keeping(x)
+		}
+	}
+	apply(t, e, m)
+	return e.Check(t.Context(), all) == nil
+}
+
+func TestPodKeepsMirrorThatIsDownAtRestart(t *testing.T) {
+	server := httptest.NewServer(http.NotFoundHandler())
+	dir := t.TempDir()
+	editFile(t, filepath.Join(dir, "docker.io", hostsFile), "", "[host.'"+server.URL+"']\n")
+
+	first := startPod(t, dir)
+	server.Close()
+	if second := startPod(t, dir); first || second {
+		t.Errorf("node is first after the first and second start = %t, %t; want false both times", first, second)
+	}
+}
+
+func TestPodFollowsLaterDefaultMirror(t *testing.T) {
+	dir := t.TempDir()
+	if !startPod(t, dir) || !startPod(t, dir) {
+		t.Fatal("node is not the first host after two starts without another mirror")
+	}
+
+	editFile(t, filepath.Join(dir, defaultDir, hostsFile), "", "[host.'"+serveStatus(t, 404, "{}")+"']\n")
+	if startPod(t, dir) {
+		t.Error("node is still the first host after a mirror was added to _default; want that mirror")
 	}
 }
 
@@ -120,7 +179,7 @@ func TestExistingMirrorIsProbedWithDockerUserAgent(t *testing.T) {
 	defer server.Close()
 	s := registrySettings{mirrors: []string{server.URL}, caFile: func(string) string { return "" }}
 
-	if got, works := s.existingMirror(t.Context(), "docker.io"); !works {
+	if got := (Engine{}).existingMirror(t.Context(), mirror, "docker.io", s, nil); !got.BlocksSetup {
 		t.Errorf("existing mirror %+v was reported as not working; want %s reported as working", got, server.URL)
 	}
 }

@@ -56,7 +56,7 @@ func guardEntries(e Engine, info dockerInfo, m Mirror, trusted, insecure []strin
 	// Hosted images keep using plain HTTP on port 80, or if the node has no certificate.
 	if m.HostedPrefix != "" {
 		entries[filepath.Join(root, m.HostedPrefix)] = exemptEntry
-		entries[filepath.Join(root, m.hostedAddress())] = exemptEntry
+		entries[filepath.Join(root, m.HostedAddress())] = exemptEntry
 	}
 	for _, address := range m.plainAddresses() {
 		if slices.Contains(insecure, address) {
@@ -108,6 +108,11 @@ func (l *changeList) setGuards(e Engine, entries map[string]string, trusted []st
 // isManagedElsewhere reports whether dir is a symbolic link, is immutable, or is on a read-only file system.
 func isManagedElsewhere(dir string) bool {
 	_, linkErr := os.Readlink(dir)
-	err := unix.Access(dir, unix.W_OK)
-	return linkErr == nil || errors.Is(err, unix.EROFS) || errors.Is(err, unix.EPERM)
+	return linkErr == nil || isReadOnly(dir)
+}
+
+// isReadOnly reports whether a file is immutable or on a read-only file system.
+func isReadOnly(path string) bool {
+	err := unix.Access(path, unix.W_OK)
+	return errors.Is(err, unix.EROFS) || errors.Is(err, unix.EPERM)
 }

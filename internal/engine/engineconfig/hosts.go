@@ -11,6 +11,7 @@ import (
 	"strings"
 
 	"github.com/BurntSushi/toml"
+	"golang.org/x/net/http/httpproxy"
 
 	"github.com/pullonce/pullonce/internal/oci"
 )
@@ -35,6 +36,14 @@ type hostsTree struct {
 	hub *hubFile
 	// previous holds the node's previous addresses, which planHost removes. It is set by plan.
 	previous record
+	// createdDirs lists the directories that did not exist before setup.
+	createdDirs []string
+}
+
+// hostsTree returns the engine's hosts.toml files in configPath.
+func (e Engine) hostsTree(configPath string) hostsTree {
+	r, _, _ := e.readRecord() // plan reports an invalid record
+	return hostsTree{configPath: configPath, createdDirs: r.Directories}
 }
 
 func (h hostsTree) roots() []string { return strings.Split(h.configPath, ":") }
@@ -79,6 +88,11 @@ func (h hostsTree) plan(e Engine, m Mirror, registries []string) ([]Change, erro
 	if err != nil {
 		return nil, err
 	}
+
+	registries = slices.DeleteFunc(slices.Clone(registries), func(name string) bool {
+		isHubFile := name == oci.DockerHub && h.hub != nil // needed for as long as daemon.json lists the node
+		return !isHubFile && m.leavesAlone(name, h.settings(m, name, httpproxy.Config{}))
+	})
 
 	obsolete := slices.DeleteFunc(h.files(), func(path string) bool {
 		_, wasChanged := r.Originals[path]
@@ -220,7 +234,7 @@ func (h hostsTree) shadowedSettings(registry, current string, m Mirror) (string,
 	if settings := certificateSettings(own); settings != "" {
 		return settings, nil
 	}
-	if exists(own) && !isCopy {
+	if exists(own) && !isCopy && !slices.Contains(h.createdDirs, own) {
 		return "", nil // the engine already ignored the other directories
 	}
 

@@ -32,7 +32,9 @@ func HostsDir(configPath, socket string) Engine {
 		Socket:     socket,
 		IsHostsDir: true,
 
-		plan: func(_ context.Context, e Engine, m Mirror) ([]Change, error) { return tree.plan(e, m, m.all()) },
+		plan: func(_ context.Context, e Engine, m Mirror) ([]Change, error) {
+			return e.hostsTree(configPath).plan(e, m, m.all())
+		},
 		planUndo: func(e Engine, r record) ([]Change, error) {
 			return r.undoHosts(hostsTree{configPath: e.Dir}.files())
 		},
@@ -43,7 +45,7 @@ func HostsDir(configPath, socket string) Engine {
 			return checkReadsDir(ctx, e)
 		},
 		inspect: func(_ context.Context, e Engine, m Mirror) (prober, error) {
-			p := tree.fileProber(m)
+			p := e.hostsTree(configPath).fileProber(m)
 			if e.Socket != "" {
 				p.probe = e.probeCRI
 			}

@@ -24,8 +24,8 @@ import (
 // 29.10, Docker requires TLS for loopback addresses whenever insecure-registries is set.
 
 const (
-	// NodeCertificateFile holds the certificate and key that the node presents over loopback. Setup creates it for all
-	// engines, and undo keeps it. It is not in the node's data directory, so that it lasts as long as the engines'
+	// NodeCertificateFile holds the certificate and key that the node presents over loopback. All engines share it,
+	// and the last undo removes it. It is not in the node's data directory, so that it lasts as long as the engines'
 	// trust in it.
 	NodeCertificateFile = nodeConfigDir + "/" + nodeCertificateName
 
@@ -86,8 +86,8 @@ func (m Mirror) LocalAddress() string {
 	return m.Address
 }
 
-// hostedAddress returns the registry address of hosted images, such as farm.internal:5000, or "" if there are none.
-func (m Mirror) hostedAddress() string {
+// HostedAddress returns the registry address of hosted images, such as farm.internal:5000, or "" if there are none.
+func (m Mirror) HostedAddress() string {
 	if m.HostedPrefix == "" {
 		return ""
 	}
@@ -96,7 +96,7 @@ func (m Mirror) hostedAddress() string {
 
 // namedAddresses returns the node's addresses that have a host name, and for which engines can therefore verify it.
 func (m Mirror) namedAddresses() []string {
-	return slices.DeleteFunc([]string{m.LocalAddress(), m.hostedAddress()}, func(address string) bool {
+	return slices.DeleteFunc([]string{m.LocalAddress(), m.HostedAddress()}, func(address string) bool {
 		return address == "" || address == m.Address || slices.Contains(m.all(), address)
 	})
 }
@@ -128,17 +128,12 @@ func certificateNames(text string) []string {
 // planNodeCertificate returns the changes that give the node a certificate, and that make Docker trust it for
 // m.namedAddresses only. It also returns the directories that then contain a copy.
 func planNodeCertificate(e Engine, m Mirror) (changes changeList, dirs []string, err error) {
-	certificate := ""
-	if e.mayInstallCertificate(m) {
-		err = changes.amend("", e.etcPath(NodeCertificateFile), func(file Content) (_ Content, err error) {
-			file, err = withNodeCertificate(file, m)
-			certificate = publicPart(file.Text)
-			return file, err
-		})
-		if err != nil {
-			return nil, nil, err
-		}
+	certificate, err := changes.installCertificate(e, m)
+	if err != nil {
+		return nil, nil, err
+	}
 
+	if certificate != "" {
 		for _, address := range m.namedAddresses() {
 			// The containerd image store prefers a directory such as localhost_5000_, which the classic store ignores.
 			dirs = append(dirs, filepath.Join(dockerHostsDir(e), address),
@@ -155,7 +150,7 @@ func planNodeCertificate(e Engine, m Mirror) (changes changeList, dirs []string,
 			return nil, nil, err
 		}
 		err = changes.amend(dockerHostsDir(e), filepath.Join(dir, hostsFile), func(file Content) (Content, error) {
-			if haveSameSettings(file.Text, fmt.Sprintf("server = %q", "http://"+m.hostedAddress())) {
+			if haveSameSettings(file.Text, fmt.Sprintf("server = %q", "http://"+m.HostedAddress())) {
 				return Content{}, nil // the certificate replaces this file, which can send passwords in plain HTTP
 			}
 			return file, nil
@@ -169,6 +164,52 @@ func planNodeCertificate(e Engine, m Mirror) (changes changeList, dirs []string,
 	}
 
 	return changes, dirs, changes.removeTrust(e, dirs)
+}
+
+// installCertificate adds the change that gives the node a certificate, and returns that certificate without its key.
+// It returns "" if the node could not serve one. If the certificate is new, the other clients' copies are updated too.
+func (l *changeList) installCertificate(e Engine, m Mirror) (certificate string, err error) {
+	if !e.mayInstallCertificate(m) {
+		return "", nil
+	}
+
+	isNew := false
+	err = l.amend("", e.etcPath(NodeCertificateFile), func(old Content) (Content, error) {
+		file, err := withNodeCertificate(old, m)
+		certificate = publicPart(file.Text)
+		isNew = file != old
+		return file, err
+	})
+	if err != nil || !isNew {
+		return certificate, err
+	}
+
+	for _, path := range slices.DeleteFunc(e.certificateCopies(), l.deletes) {
+		if err := l.set("", path, Content{certificate, true}); err != nil {
+			return "", err
+		}
+	}
+	return certificate, nil
+}
+
+// certificateCopies returns the paths of all clients' copies of the node's certificate.
+func (e Engine) certificateCopies() (paths []string) {
+	for _, dir := range []string{dockerCertsDir + "/*", "/etc/containers/certs.d/*", hostedDir} {
+		found, _ := filepath.Glob(filepath.Join(e.etcPath(dir), trustedName))
+		paths = append(paths, found...)
+	}
+	return slices.DeleteFunc(paths, func(path string) bool { return isManagedElsewhere(filepath.Dir(path)) })
+}
+
+// removeUnusedCertificate adds the change that deletes the node's certificate if l deletes its last copy.
+func (l *changeList) removeUnusedCertificate(e Engine) error {
+	removesCopy := slices.ContainsFunc(*l, func(c Change) bool {
+		return filepath.Base(c.Path) == trustedName && c.Before.Exists && !c.After.Exists
+	})
+	if !removesCopy || len(slices.DeleteFunc(e.certificateCopies(), l.deletes)) > 0 {
+		return nil
+	}
+	return l.set("", e.etcPath(NodeCertificateFile), Content{})
 }
 
 // withNodeCertificate returns file if it has a certificate for the node's names, and a new certificate otherwise.

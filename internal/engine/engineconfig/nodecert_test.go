@@ -91,8 +91,8 @@ func TestNodeCertificateCoversOnlyNodeNames(t *testing.T) {
 	}
 
 	checkStableAndReversible(t, e, hostedMirror, before)
-	if !exists(key) {
-		t.Error("Undo deleted the node's certificate; want it kept for other engines")
+	if exists(key) {
+		t.Error("Undo kept the node's certificate; want it deleted, because no other engine has a copy")
 	}
 	if dirs, _ := os.ReadDir(dockerHostsDir(e)); len(dirs) > 0 {
 		t.Errorf("certs.d after Undo = %v; want it empty, because a directory hides _default", dirs)

@@ -72,7 +72,7 @@ func (e Engine) ownNameAdvice(m Mirror, name string) string {
 	const guide = `see "The engine cannot pull from the node's own address" in troubleshooting.md`
 	switch {
 	case e.Name != "docker":
-		return `check its settings against "Image names and engine configuration" in hosted.md`
+		return setupAgain(e) + " --hosted; if that does not correct this, " + guide
 	case name != m.grantAddress() && !e.mayInstallCertificate(m):
 		return "the node has no certificate for this name; " + guide
 	}
@@ -89,7 +89,7 @@ func (e Engine) dockerOwnNames(info dockerInfo, m Mirror) []string {
 	if info.HTTPSProxy == proxyURL && m.HostedPrefix != "" {
 		return append(names, m.HostedPrefix)
 	}
-	return append(names, e.resolvedLocally(m, m.hostedAddress())...)
+	return append(names, e.resolvedLocally(m, m.HostedAddress())...)
 }
 
 // resolvedLocally returns a list of address alone if it is the node's IP address, or if /etc/hosts points its name at
@@ -99,14 +99,9 @@ func (e Engine) resolvedLocally(m Mirror, address string) []string {
 		return []string{address}
 	}
 
-	name, port, _ := net.SplitHostPort(address)
-	file, _ := read(e.etcPath("/etc/hosts")) // an unreadable file lists nothing
-	for line := range strings.Lines(file.Text) {
-		entry, _, _ := strings.Cut(strings.ToLower(line), "#")
-		words := strings.Fields(entry)
-		if len(words) > 1 && slices.Contains(words[1:], name) && m.isAt(net.JoinHostPort(words[0], port)) {
-			return []string{address}
-		}
+	name, _, _ := net.SplitHostPort(address)
+	if slices.ContainsFunc(e.hostsAddresses(name), m.hasIP) {
+		return []string{address}
 	}
 	return nil
 }
@@ -117,7 +112,7 @@ func (h hostsTree) hostedNames(m Mirror) (names []string) {
 		return nil
 	}
 
-	for _, name := range []string{m.HostedPrefix, m.hostedAddress()} {
+	for _, name := range []string{m.HostedPrefix, m.HostedAddress()} {
 		file, _ := read(h.path(name))
 		if urls, _ := hosts(file.Text); len(urls) > 0 && m.isInURL(urls[0]) {
 			names = append(names, name)
@@ -132,7 +127,7 @@ func (m Mirror) upstreamAt(registry string) string {
 	switch {
 	case m.isAt(registry):
 		return ""
-	case registry == m.hostedAddress():
+	case registry == m.HostedAddress():
 		return m.HostedPrefix
 	}
 	return oci.CanonicalUpstream(registry)

@@ -79,6 +79,9 @@ type prober struct {
 	advice string
 	// ownNames lists the node's own addresses from which the engine must be able to pull.
 	ownNames []string
+	// namespaces lists the parts of upstreams that have their own settings, such as docker.io/library. They are valid
+	// arguments for expect and settings.
+	namespaces []string
 }
 
 // Routes reports how the running engine pulls from each upstream of m. It makes concurrent test pulls from the

@@ -7,7 +7,8 @@
 //
 // Engines silently ignore invalid settings, so setup verifies its changes with a test pull and restores the files if
 // the pull does not reach the node. It skips any registry whose existing settings it cannot preserve. Undo removes only
-// Pullonce's entries, so later edits survive. Only one process may change an engine at a time.
+// Pullonce's entries, so later edits survive, and [Engine.Refresh] applies such edits to the files that setup derived.
+// Only one process may change an engine at a time.
 package engineconfig
 
 import (
@@ -43,6 +44,8 @@ type Mirror struct {
 	ExplicitURL []string
 	// HostedPrefix is the registry name of the farm's own images, such as farm.internal, or "".
 	HostedPrefix string
+	// InUse lists the registries from which the engine has images. It is optional; see Engine.ImageRegistries.
+	InUse []string
 	// LacksTLS indicates that the running node would not serve NodeCertificateFile.
 	LacksTLS bool
 	// HasP2pengine indicates that p2pengine is running on the host.
@@ -55,7 +58,10 @@ type Mirror struct {
 	// LocalProblem, if non-nil, returns the reason why this node cannot reach an upstream directly, or "".
 	LocalProblem func(registry string) string
 
-	skipsDockerHub, skipsHubHost bool // see Skip
+	skipsDockerHub, skipsHubHost bool     // see Skip
+	skipped                      []string // see Skip
+	keptMirrors                  []string // see Keeping
+	isRefresh                    bool     // see Engine.Refresh
 }
 
 // all returns the registry names that an engine should pull through the node: Upstreams followed by Builtin, without
@@ -71,7 +77,15 @@ func (m Mirror) all() []string {
 
 // hasExplicitURL reports whether the operator has set the url from which the node downloads a registry's images.
 func (m Mirror) hasExplicitURL(registry string) bool {
-	return slices.Contains(m.ExplicitURL, oci.CanonicalUpstream(registry))
+	return slices.Contains(m.ExplicitURL, upstreamOf(registry))
+}
+
+// upstreamOf returns the key in the node's "upstreams" setting that applies to a registry or one of its namespaces.
+func upstreamOf(registry string) string {
+	if strings.Contains(registry, "/") {
+		registry = registryOf(registry)
+	}
+	return oci.CanonicalUpstream(registry)
 }
 
 // Unmirrored returns the given registries that the node does not serve. See Engine.ImageRegistries.
@@ -146,12 +160,16 @@ type Engine struct {
 	HasCustomReload bool
 	// IsHostsDir indicates that HostsDir created the engine, so advice must be suitable for the Helm chart.
 	IsHostsDir bool
+	// Hosted makes Plan also set the engine up for hosted images, which later plans preserve. Call CheckHosted first.
+	Hosted bool
 
 	plan     func(context.Context, Engine, Mirror) ([]Change, error)
 	planUndo func(Engine, record) ([]Change, error)
 	check    func(context.Context, Engine, Mirror) error
 	inspect  func(context.Context, Engine, Mirror) (prober, error)
 	images   func(context.Context, Engine) (names []string, err error) // may be nil
+	// hostedFiles adds the files that the engine needs for hosted images. It may be nil.
+	hostedFiles func(*changeList, Engine, Mirror) error
 	// queryDocker is only set for Docker.
 	queryDocker func(context.Context, Engine) (dockerInfo, error)
 	// plannedProxy is the pending registry proxy configuration, or nil. See After.
@@ -183,16 +201,17 @@ func Engines() []Engine {
 			restart:     "systemctl restart containerd docker",
 		},
 		{
-			Name:     "containerd",
-			Dir:      "/etc/containerd",
-			Reload:   "systemctl restart containerd",
-			Socket:   containerdSocket,
-			plan:     planContainerd,
-			planUndo: undoContainerd,
-			check:    checkContainerd,
-			inspect:  inspectContainerd,
-			images:   criImages,
-			restart:  "systemctl restart containerd",
+			Name:        "containerd",
+			Dir:         "/etc/containerd",
+			Reload:      "systemctl restart containerd",
+			Socket:      containerdSocket,
+			plan:        planContainerd,
+			planUndo:    undoContainerd,
+			check:       checkContainerd,
+			inspect:     inspectContainerd,
+			images:      criImages,
+			hostedFiles: hostedContainerdFiles,
+			restart:     "systemctl restart containerd",
 		},
 		{
 			Name:         "podman",
@@ -202,18 +221,20 @@ func Engines() []Engine {
 			check:        checkPodman,
 			inspect:      inspectRegistries,
 			images:       clientImages,
+			hostedFiles:  hostedPodmanFiles,
 			reloadOthers: reloadActiveCRIO,
 		},
 		{
-			Name:     "crio",
-			Dir:      "/etc/containers",
-			Reload:   "systemctl reload crio",
-			Socket:   crioSocket,
-			plan:     planRegistries,
-			planUndo: undoRegistries,
-			check:    checkCRIO,
-			inspect:  inspectRegistries,
-			images:   criImages,
+			Name:        "crio",
+			Dir:         "/etc/containers",
+			Reload:      "systemctl reload crio",
+			Socket:      crioSocket,
+			plan:        planRegistries,
+			planUndo:    undoRegistries,
+			check:       checkCRIO,
+			inspect:     inspectRegistries,
+			images:      criImages,
+			hostedFiles: hostedPodmanFiles,
 		},
 	}
 }
@@ -223,8 +244,17 @@ func (e Engine) Plan(ctx context.Context, m Mirror) ([]Change, error) {
 	if err := m.Validate(); err != nil {
 		return nil, err
 	}
-	changes, err := e.plan(ctx, e, m)
-	return slices.DeleteFunc(changes, func(c Change) bool { return c.Before == c.After }), err
+	changes, err := e.planAll(ctx, e.withAssumedPrefix(m))
+	return changes.effective(), err
+}
+
+// planAll is like Plan, but also returns the changes that leave a file as it is.
+func (e Engine) planAll(ctx context.Context, m Mirror) (changes changeList, err error) {
+	if changes, err = e.plan(ctx, e, m); err != nil || e.IsHostsDir {
+		return changes, err
+	}
+	err = changes.planHosted(ctx, e, m)
+	return changes, err
 }
 
 // Check returns nil if the running engine is configured to use m, and ErrInactive if it is not. Any other error means
@@ -255,7 +285,7 @@ func (e Engine) Apply(ctx context.Context, m Mirror, changes []Change) (routes [
 		return routes, err
 	}
 
-	return routes, e.forgetPreviousAddresses(m)
+	return routes, e.completeRecord(ctx, e.withAssumedPrefix(m))
 }
 
 // ImageRegistries returns the sorted registry names of the engine's images. It omits registries on the local host.
@@ -324,11 +354,12 @@ func (e Engine) apply(
 	return fmt.Errorf("%w; the original files were restored", err)
 }
 
-// needReload reports whether any of the changes requires an engine reload. Changes to hosts.toml and to
-// certificates do not, because engines read these files on every pull.
+// needReload reports whether any of the changes requires an engine reload. Changes to hosts.toml, to
+// certificates and to the hosted name do not, because engines read these files on every pull.
 func needReload(changes []Change) bool {
 	return slices.ContainsFunc(changes, func(c Change) bool {
-		return filepath.Base(c.Path) != hostsFile && !isCertificateFile(c.Path)
+		name := filepath.Base(c.Path)
+		return name != hostsFile && name != hostedNameFile && !isCertificateFile(c.Path) && !isEtcHosts(c.Path)
 	})
 }
 

@@ -116,7 +116,7 @@ func TestPlanRejectsIncompatibleConfig(t *testing.T) {
 		{"containerd", "certs.d/ghcr.io/hosts.toml", "[host.a]\n[host.'http://127.0.0.1:5000']", "first host"},
 		{"podman", "registries.conf", "[registries.block]", "version 2"},
 		{"podman", "registries.conf", "[[registry]]\nprefix = 'docker.io'\nlocation = 'a.test'", "redirects"},
-		{"crio", "registries.conf.d/a.conf", "[[registry]]\nprefix = '*.io'\nblocked = true", "blocks"},
+		{"crio", "registries.conf.d/a.conf", "[[registry]]\nprefix = '*.io'\nlocation = 'a.test'", "redirects"},
 	} {
 		e, _ := engineWith(t, c.engine, c.file, c.text)
 		if _, err := e.Plan(t.Context(), mirror); err == nil || !strings.Contains(err.Error(), c.want) {

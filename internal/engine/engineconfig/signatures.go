@@ -9,9 +9,11 @@ import (
 	"strings"
 
 	"go.yaml.in/yaml/v4"
+
+	"github.com/pullonce/pullonce/internal/engine/registriesconf"
 )
 
-const signaturesHeader = "# Written by p2pctl setup. Run it again after you change the other files here.\n"
+const signaturesHeader = "# Written by p2pctl setup. It contains copies of entries in the other files here.\n"
 
 func signaturesFileOf(e Engine) string {
 	return filepath.Join(e.Dir, "registries.d", "zz-pullonce.yaml")
@@ -27,7 +29,7 @@ type signatureSettings struct {
 // Podman and CRI-O look up signature settings in registries.d by image name. For a mirrored image, that name starts
 // with the node's address, so the operator's entries do not match and signed images would be rejected as unsigned. The
 // change therefore copies each relevant entry and prefixes its name with the node's address.
-func planSignatures(e Engine, m Mirror, registries []string) (Change, error) {
+func planSignatures(e Engine, address string, registries []string) (Change, error) {
 	own := signaturesFileOf(e)
 	paths, _ := filepath.Glob(filepath.Join(filepath.Dir(own), "*.yaml"))
 	existing := map[string]table{}
@@ -42,12 +44,12 @@ func planSignatures(e Engine, m Mirror, registries []string) (Change, error) {
 
 	copies := map[string]table{}
 	for _, registry := range registries {
-		if entry := entryFor(existing, registry); entry != nil {
-			copies[m.Address+"/"+registry] = entry
+		if entry := registriesconf.Lookup(existing, registry); entry != nil {
+			copies[address+"/"+registry] = entry
 		}
 		for scope, entry := range existing {
 			if strings.HasPrefix(scope, registry+"/") {
-				copies[m.Address+"/"+scope] = entry
+				copies[address+"/"+scope] = entry
 			}
 		}
 	}
@@ -90,7 +92,7 @@ func needsLookaside(path, registry string) bool {
 	_ = json.Unmarshal([]byte(file.Text), &policy) // without a valid policy, the engine pulls nothing
 
 	scopes := policy.Transports.Docker
-	requirements := entryFor(scopes, registry)
+	requirements := registriesconf.Lookup(scopes, registry)
 	if requirements == nil {
 		requirements = scopes[""]
 	}

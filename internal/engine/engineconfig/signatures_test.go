@@ -57,7 +57,7 @@ func TestSetupSkipsRegistryThatCRIORequiresGPGFor(t *testing.T) {
 			if strings.Contains(file.Text, "ghcr.io") || !strings.Contains(file.Text, "docker.io") {
 				t.Errorf("setup %s with GPG in %s wrote %q; want only docker.io", engine, name, file.Text)
 			}
-			if reason := unmirroredReason(e, "ghcr.io"); !strings.Contains(reason, path) {
+			if reason := podmanFilesOf(t, e).unmirroredReason(e, "ghcr.io"); !strings.Contains(reason, path) {
 				t.Errorf("reason for skipping ghcr.io = %q; want it to mention %s", reason, path)
 			}
 			must(t, os.Remove(path))

@@ -37,7 +37,8 @@ type Survey struct {
 	ProxyProblem string
 	// OverrideProblem describes the operator's blocks and redirects that setup's drop-in overrides, or is "".
 	OverrideProblem string
-	// SetupProblem and SetupNotice explain why setup must run again, or are "". Only a SetupProblem makes pulls fail.
+	// SetupProblem and SetupNotice explain why setup must run again, or are "". A SetupProblem makes pulls fail, or can
+	// expose a password.
 	SetupProblem, SetupNotice string
 
 	setUp      []string // the engines that setup or the Helm chart has configured
@@ -56,7 +57,7 @@ func SurveyHost(host fs.FS, m Mirror) Survey {
 		switch {
 		case e.Name == "docker" && v.runsDocker():
 			s.Engines[e.Name] = v.docker(e)
-			s.SetupProblem, s.SetupNotice = v.outdatedDocker(e)
+			s.addOutdated(v.outdatedDocker(e))
 			// With the containerd image store, hosts.toml works even without the mirror in daemon.json.
 			s.mayUseNode = s.mayUseNode || v.hostsDirs(dockerHostsDir(e)).UsesFarm()
 		case e.Name == "containerd" && v.hasAny(e.Socket):
@@ -70,6 +71,7 @@ func SurveyHost(host fs.FS, m Mirror) Survey {
 		case e.Name == v.podmanOrCRIO():
 			s.Engines[e.Name] = v.registries(e)
 			isSetUp = isSetUp && !v.setupSkippedHub(e)
+			s.addOutdated(v.outdatedPodman(e))
 			if err := v.checkOverrides(e); err != nil {
 				s.OverrideProblem = err.Error()
 			}
@@ -83,7 +85,14 @@ func SurveyHost(host fs.FS, m Mirror) Survey {
 		s.anyRunning = s.anyRunning || v.hasAny(cmp.Or(e.Socket, podmanSocket))
 	}
 
+	s.addOutdated(v.outdatedHosted())
 	return s
+}
+
+// addOutdated records a problem and a notice, unless s already has one.
+func (s *Survey) addOutdated(problem, notice string) {
+	s.SetupProblem = cmp.Or(s.SetupProblem, problem)
+	s.SetupNotice = cmp.Or(s.SetupNotice, notice)
 }
 
 // SurveyPod is like SurveyHost for the hosts.toml directory that the Helm chart sets up.

@@ -253,6 +253,8 @@ func TestSurveyPod(t *testing.T) {
 func TestSurveyPodmanAndCRIO(t *testing.T) {
 	const conf, later = "etc/containers/registries.conf", "etc/containers/registries.conf.d/zzz.conf"
 	const quay = "[[registry]]\nlocation = 'quay.io'\n"
+	const hub = "[[registry]]\nlocation = 'docker.io'\n"
+	const podman6 = "etc/containers/registries.rootful.conf.d/a.conf"
 	const block = quay + "blocked = true\n"
 	const slash = "[[registry]]\nlocation = 'quay.io/'\n"
 	const wildcard = "[[registry]]\nprefix = '*.io'\nblocked = true"
@@ -285,6 +287,8 @@ func TestSurveyPodmanAndCRIO(t *testing.T) {
 		"redirect":             {setUp.with(conf, redirect("corp.test")), "podman public public override"},
 		"later block":          {setUp.with(later, block), "podman public"},
 		"later redirect":       {setUp.with(later, redirect("corp.test")), "podman public none"},
+		"Podman 6 block":       {setUp.with(podman6, block), "podman public public override"},
+		"other mirror":         {skippedHub.with(conf, hub+other), "podman none public lost"},
 		"unreadable file":      {setUp.with(conf, block).with(later, denied), "podman ? ?"},
 	}.check(t, SurveyHost)
 }

@@ -27,7 +27,7 @@ func (v surveyor) outdatedDocker(e Engine) (problem, notice string) {
 	hasOwnEntries := len(slices.DeleteFunc(slices.Clone(insecure), v.mirror.isInURL)) > 0
 	lacksGrantAddress := startsWith(mirrors, v.mirror) && !slices.Contains(insecure, v.mirror.grantAddress())
 
-	hosted := v.mirror.hostedAddress()
+	hosted := v.mirror.HostedAddress()
 	hostedDir := filepath.Join(dockerHostsDir(e), hosted)
 	hostedFile, _ := v.read(filepath.Join(hostedDir, hostsFile))
 	allowsHTTP := slices.Contains(insecure, hosted) || listsURL(hostedFile.Text, "http://"+hosted)

@@ -4,9 +4,7 @@ import (
 	"cmp"
 	"fmt"
 	"io/fs"
-	"maps"
 	"net"
-	"os"
 	"path/filepath"
 	"slices"
 	"strings"
@@ -193,70 +191,4 @@ func (v surveyor) containerdConfigs(dir string) ([]containerdConfig, error) {
 		}
 	}
 	return configs, nil
-}
-
-// registriesFiles returns all of an engine's registries.conf files, in the order that the engine reads them.
-func (v surveyor) registriesFiles(e Engine) ([]string, error) {
-	dropIns, err := v.glob(filepath.Join(e.Dir, "registries.conf.d", "*.conf"))
-	return append([]string{filepath.Join(e.Dir, "registries.conf")}, dropIns...), err
-}
-
-// registries surveys Podman or CRI-O. It omits a blocked registry, unless the engine still pulls it from the node.
-func (v surveyor) registries(e Engine) (c imageapi.Coverage) {
-	paths, listErr := v.registriesFiles(e)
-	entries, err := readRegistries(paths, v.read)
-	if listErr != nil || err != nil {
-		return v.unknown()
-	}
-
-	for _, registry := range v.mirror.Upstreams {
-		entry := entryFor(entries, registry)
-		sources := append(mirrorsOf(entry), entry)
-		if v.mirror.isInURL(locationOf(sources[0])) {
-			c.PublicOnly = append(c.PublicOnly, registry)
-		} else if blocked, _ := entry["blocked"].(bool); !blocked {
-			c.None = append(c.None, registry)
-		}
-	}
-	return c
-}
-
-// setupSkippedHub reports whether setup wrote the drop-in without Docker Hub, as it does if a policy requires GPG
-// signatures. The engine then has no Docker Hub mirror to lose.
-func (v surveyor) setupSkippedHub(e Engine) bool {
-	file, _ := v.read(dropInOf(e))
-	entries, _ := readRegistries([]string{dropInOf(e)}, v.read) // registries reports errors as unknown coverage
-	return strings.HasPrefix(file.Text, dropInHeader) && entries[oci.DockerHub] == nil
-}
-
-// CheckOverrides returns a *ManualSetupError if the drop-in for Podman and CRI-O overrides a block or redirect that the
-// operator added after setup. It returns nil if the engine has no such drop-in, or if a file cannot be read.
-func (e Engine) CheckOverrides() error { return surveyor{files: os.DirFS("/")}.checkOverrides(e) }
-
-func (v surveyor) checkOverrides(e Engine) error {
-	paths, _ := v.registriesFiles(e)
-	at := slices.Index(paths, dropInOf(e))
-	if at < 0 {
-		return nil
-	}
-
-	// If a file is unreadable, ours or theirs is empty, so nothing is reported.
-	ours, _ := readRegistries(paths[at:at+1], v.read)
-	later, _ := readRegistries(paths[at+1:], v.read)
-	theirs, _ := readRegistries(slices.Concat(paths[:at], paths[at+1:]), v.read)
-
-	var overridden []string
-	for _, registry := range slices.Sorted(maps.Keys(ours)) {
-		if later[registry] == nil && blocksOrRedirects(entryFor(theirs, registry), registry) {
-			overridden = append(overridden, registry)
-		}
-	}
-	if len(overridden) == 0 {
-		return nil
-	}
-
-	return &ManualSetupError{
-		Cause: filepath.Base(dropInOf(e)) + " overrides a block or redirect for " + strings.Join(overridden, ", "),
-		Fix:   fmt.Sprintf("run sudo p2pctl setup %s --undo, and then sudo p2pctl setup %[1]s", e.Name),
-	}
 }

@@ -6,9 +6,11 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"maps"
 	"path/filepath"
 	"slices"
 	"strings"
+	"syscall"
 )
 
 const recordFile = "pullonce-undo.json"
@@ -22,6 +24,12 @@ type record struct {
 	Mirrors []string `json:"mirrors,omitempty"`
 	// Originals holds each changed file's content from before the first setup. Undo uses it to restore replaced values.
 	Originals map[string]Content `json:"originals"`
+	// Directories lists the directories that setup has created.
+	Directories []string `json:"directories"`
+	// KeptMirrors lists the URLs of the existing mirrors whose registries the last setup skipped.
+	KeptMirrors []string `json:"kept_mirrors,omitempty"`
+	// Settings holds what Refresh needs. It is nil until a setup has succeeded.
+	Settings *savedSettings `json:"settings,omitempty"`
 }
 
 func (e Engine) recordPath() string { return filepath.Join(e.Dir, cmp.Or(e.record, recordFile)) }
@@ -32,6 +40,15 @@ func (e Engine) readRecord() (record, Content, error) {
 	file, err := read(e.recordPath())
 	if err == nil {
 		err = inFile(e.recordPath(), json.Unmarshal([]byte(cmp.Or(file.Text, "{}")), &r))
+	}
+
+	if r.Directories == nil { // the record predates this field, so assume that each new file got a new directory
+		r.Directories = []string{}
+		for _, path := range slices.Sorted(maps.Keys(r.Originals)) {
+			if filepath.Base(path) == hostsFile && !r.Originals[path].Exists {
+				r.Directories = append(r.Directories, filepath.Dir(path))
+			}
+		}
 	}
 	return r, file, err
 }
@@ -49,6 +66,7 @@ func (e Engine) planRecord(changes []Change, mirrors ...string) (Change, error) 
 	r.Mirrors = slices.Compact(r.Mirrors)
 
 	for _, c := range changes {
+		r.Directories = append(r.Directories, missingParents(c.Path)...)
 		if _, known := r.Originals[c.Path]; !known {
 			r.Originals[c.Path] = c.Before
 		}
@@ -56,8 +74,25 @@ func (e Engine) planRecord(changes []Change, mirrors ...string) (Change, error) 
 			delete(r.Originals, c.Path) // the file is back to its original content
 		}
 	}
+	slices.Sort(r.Directories)
+	r.Directories = slices.Compact(r.Directories)
 
 	return e.recordChange(file, r)
+}
+
+// updateRecord applies update to the undo record, and saves it.
+func (e Engine) updateRecord(update func(*record)) error {
+	r, file, err := e.readRecord()
+	if err != nil {
+		return err
+	}
+
+	update(&r)
+	c, err := e.recordChange(file, r)
+	if err == nil {
+		_, err = writeAll([]Change{c})
+	}
+	return err
 }
 
 // recordChange returns the change that replaces file, the current undo record, with r.
@@ -66,23 +101,22 @@ func (e Engine) recordChange(file Content, r record) (Change, error) {
 	return Change{Path: e.recordPath(), Before: file, After: Content{string(raw), true}}, err
 }
 
-// forgetPreviousAddresses removes the node's previous addresses from the undo record, so that the operator can reuse
-// them for other mirrors. It keeps any address that remains in a file that setup has changed.
-func (e Engine) forgetPreviousAddresses(m Mirror) error {
-	r, file, err := e.readRecord()
+// completeRecord saves the settings of a successful setup. It also removes the node's previous addresses from the undo
+// record, so that the operator can reuse them for other mirrors. It keeps any address that remains in a file that setup
+// has changed.
+func (e Engine) completeRecord(ctx context.Context, m Mirror) error {
+	settings, err := e.currentSettings(ctx, m)
 	if err != nil {
 		return err
 	}
 
-	r.Mirrors = slices.DeleteFunc(r.Mirrors, func(address string) bool {
-		return !m.isAt(address) && !e.mayListMirror(address, r.Originals)
+	return e.updateRecord(func(r *record) {
+		r.Settings = settings
+		r.KeptMirrors = slices.Compact(slices.Sorted(slices.Values(m.keptMirrors)))
+		r.Mirrors = slices.DeleteFunc(r.Mirrors, func(address string) bool {
+			return !m.isAt(address) && !e.mayListMirror(address, r.Originals)
+		})
 	})
-
-	c, err := e.recordChange(file, r)
-	if err != nil || c.Before == c.After {
-		return err
-	}
-	return c.write()
 }
 
 // mayListMirror reports whether any of the changed files lists a mirror at address, or cannot be checked.
@@ -165,7 +199,16 @@ func (e Engine) PlanUndo() ([]Change, error) {
 	if err != nil || !file.Exists {
 		return nil, err
 	}
-	return e.planUndo(e, r)
+
+	var changes changeList
+	if changes, err = e.planUndo(e, r); err != nil || e.IsHostsDir {
+		return changes, err
+	}
+	if err := changes.undoHosted(e); err != nil {
+		return nil, err
+	}
+	err = changes.removeUnusedCertificate(e)
+	return changes.effective(), err
 }
 
 // Undo writes the changes from PlanUndo, deletes the record, and reloads the engine if necessary. If the reload fails,
@@ -188,8 +231,12 @@ func (e Engine) Undo(ctx context.Context, changes []Change) error {
 		}
 	}
 
+	r, _, _ := e.readRecord() // PlanUndo has checked the record
 	if err := (Change{Path: e.recordPath()}).write(); err != nil {
 		return err
+	}
+	for _, dir := range slices.Backward(r.Directories) {
+		_ = syscall.Rmdir(dir) // fails if the directory is in use
 	}
 
 	if e.beforeUndo == nil && needReload(changes) {

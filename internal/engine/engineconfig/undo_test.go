@@ -116,6 +116,7 @@ func TestUndoContainerdKeepsDockerHostsFiles(t *testing.T) {
 			docker.Dir = filepath.Join(etc, "docker")
 			containerd, _ := engineWith(t, "containerd", "unused", "")
 			containerd.Dir = filepath.Join(etc, "containerd")
+			must(t, os.MkdirAll(dockerHostsDir(docker), 0o755))
 			must(t, os.Symlink("docker/certs.d", filepath.Join(etc, "link")))
 			editFile(t, filepath.Join(containerd.Dir, "config.toml"), "",
 				fmt.Sprintf("[plugins.cri.registry]\nconfig_path = %q\n", strings.ReplaceAll(configPath, "ETC", etc)))

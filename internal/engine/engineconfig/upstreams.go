@@ -145,10 +145,12 @@ func (m Mirror) Without(unreachable []UnreachableUpstream) Mirror {
 }
 
 // Skip returns a copy of m without registry, so that setup leaves the engine's settings for that registry unchanged.
+// For Podman and CRI-O, registry may also be a namespace, such as docker.io/library.
 func (m Mirror) Skip(registry string) Mirror {
 	isSkipped := func(name string) bool { return name == registry }
 	m.Upstreams = slices.DeleteFunc(slices.Clone(m.Upstreams), isSkipped)
 	m.Builtin = slices.DeleteFunc(slices.Clone(m.Builtin), isSkipped)
+	m.skipped = append(slices.Clone(m.skipped), registry)
 	m.skipsDockerHub = m.skipsDockerHub || registry == oci.DockerHub
 	m.skipsHubHost = m.skipsHubHost || registry == oci.DockerHubHost
 	return m
@@ -158,6 +160,8 @@ func (m Mirror) Skip(registry string) Mirror {
 type registrySettings struct {
 	proxy   httpproxy.Config
 	mirrors []string // mirror URLs, excluding the node
+	// behindNode lists the mirrors that the engine's files already place after the node.
+	behindNode []string
 	// caFile returns the path of the CA for a host:port, or "".
 	caFile func(host string) string
 	// isListed indicates that p2pd.yaml already has an entry for the registry.
@@ -253,17 +257,17 @@ func proxyEnvironment(scheme string, proxy url.URL, noProxy string) string {
 func (h hostsTree) settings(m Mirror, registry string, proxy httpproxy.Config) registrySettings {
 	dir := h.activeDir(registry)
 	text := withoutManagedHosts(h.activeText(registry), m.isInURL)
-	mirrors, _ := hosts(text) // Plan reports invalid files
+	s := registrySettings{proxy: proxy, mirrors: otherSources(text, registry, m)}
 
-	var top struct{ Server string }
-	_ = toml.Unmarshal([]byte(text), &top)
-	server, isTLS := strings.CutPrefix(strings.TrimSuffix(top.Server, "/"), "https://")
-	isRegistry := isTLS && dockerproxy.Address(server) == dockerproxy.Address(registry)
-	if server != "" && !isRegistry {
-		mirrors = append(mirrors, top.Server)
+	if urls, _ := hosts(text); startsWith(urls, m) {
+		s.behindNode = slices.Clone(s.mirrors)
+	}
+	if isFromSetup(text, m) { // the operator may have added a mirror to the file that this one overrides
+		shadowed, _ := h.shadowedSettings(registry, text, m) // Plan reports invalid files
+		s.mirrors = append(s.mirrors, otherSources(shadowed, registry, m)...)
 	}
 
-	caFile := func(host string) string {
+	s.caFile = func(host string) string {
 		// Prefer the newest certificate on disk, because the list in a generated hosts.toml may be out of date.
 		if path := newestCA(dir); path != "" && strings.HasPrefix(text, copyHeader) {
 			return cmp.Or(findCA(host, h.roots()[0]), path)
@@ -278,7 +282,22 @@ func (h hostsTree) settings(m Mirror, registry string, proxy httpproxy.Config) r
 		return findCA(host, h.roots()...)
 	}
 
-	return registrySettings{proxy: proxy, mirrors: slices.DeleteFunc(mirrors, m.isInURL), caFile: caFile}
+	return s
+}
+
+// otherSources returns the mirrors in the text of a registry's hosts.toml, excluding the node. They include a server
+// that replaces the registry.
+func otherSources(text, registry string, m Mirror) []string {
+	mirrors, _ := hosts(text) // Plan reports invalid files
+
+	var top struct{ Server string }
+	_ = toml.Unmarshal([]byte(text), &top)
+	server, isTLS := strings.CutPrefix(strings.TrimSuffix(top.Server, "/"), "https://")
+	isRegistry := isTLS && dockerproxy.Address(server) == dockerproxy.Address(registry)
+	if server != "" && !isRegistry {
+		mirrors = append(mirrors, top.Server)
+	}
+	return slices.DeleteFunc(mirrors, m.isInURL)
 }
 
 // findCA returns the path of a CA certificate for host, or "". It searches directories such as /etc/docker/certs.d.

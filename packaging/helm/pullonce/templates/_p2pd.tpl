@@ -142,6 +142,10 @@ spec:
         - --hosts-dir={{ $containerd.hostsDir }}{{ if $dockerCerts }}:/etc/docker/certs.d{{ end }}
         - --mirror=127.0.0.1:{{ $values.ports.registry }}
         - --upstreams={{ $config.upstreams | default dict | keys | concat (list "docker.io" (include "pullonce.hostedPrefix" $)) | compact | uniq | sortAlpha | join "," }}
+        {{- /* Hosted images come only from the farm, even if containerd has a mirror for all registries. */}}
+        {{- with include "pullonce.hostedPrefix" $ }}
+        - --upstreams-with-url={{ . }}
+        {{- end }}
         {{- range $name, $upstream := $config.upstreams }}
         {{- if ($upstream | default dict).url }}
         - --upstreams-with-url={{ $name }}
