@@ -41,7 +41,10 @@ func (n *Node) surveyEngines(required ...string) engineconfig.Survey {
 }
 
 func (n *Node) canServeLoopbackTLS() bool {
-	return n.cfg.HostFiles != nil && engineconfig.CanReadCertificate(n.cfg.HostFiles)
+	if n.cfg.HostFiles == nil { // the node serves the certificate even if it does not run under systemd
+		return engineconfig.CanReadCertificate(os.DirFS("/"))
+	}
+	return engineconfig.CanReadCertificate(n.cfg.HostFiles)
 }
 
 // addSurvey fills in the fields of s that describe the engines' files.

@@ -101,8 +101,9 @@ func checkCommand(root *cobra.Command, words []string, isInstruction bool) error
 	if !isInstruction || slices.Contains(flags, "help") {
 		return nil
 	}
-	if cmd.Name() == "setup" && len(args) == 0 && !slices.Contains(flags, "registry") {
-		return errors.New("setup needs an engine, or --registry")
+	needsEngine := !slices.Contains(flags, "registry") && !slices.Contains(flags, "hosted")
+	if cmd.Name() == "setup" && len(args) == 0 && needsEngine {
+		return errors.New("setup needs an engine, --hosted or --registry")
 	}
 	for i, arg := range args {
 		if len(cmd.ValidArgs) > 0 && arg == strings.ToUpper(arg) { // a placeholder

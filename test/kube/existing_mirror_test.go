@@ -17,7 +17,7 @@ import (
 // of the agent must keep the node in place, although it cannot answer while setup runs.
 func TestChartKeepsExistingMirror(t *testing.T) {
 	systemtest.OnlyLong(t, "TestPodKeepsMirrorThatIsDownAtRestart covers the same decisions")
-	l := lifecycle{cluster: newCluster(t, hub.Config{})}
+	l := lifecycle{cluster: newCluster(t, hub.Config{Users: map[string]string{hubUser.Username: hubUser.Password}})}
 	at, err := l.farm.AddHost(t.Context(), "corp", netfarm.NetworkLink{})
 	must(t, err)
 	mirror, err := at.StartHub(t.Context(), hub.Config{AuthOff: true, NoRedirect: true}, netfarm.OneName(corpRegistry))
@@ -62,7 +62,8 @@ func TestChartKeepsExistingMirror(t *testing.T) {
 	}
 
 	// Without the url again, the files look like those of a release that put the node in front of every mirror.
-	for _, flags := range []string{`--set 'config.upstreams.docker\.io.url=https://registry-1.docker.io'`, "--reset-values"} {
+	const withURL = `--set 'config.upstreams.docker\.io.url=https://registry-1.docker.io'`
+	for _, flags := range []string{withURL, "--reset-values"} {
 		if file, _ := upgrade(flags); !strings.HasPrefix(file, `[host."http://127.0.0.1:5000"]`) {
 			t.Fatalf("with the flags %q, hosts.toml = %q; want the node first", flags, file)
 		}

@@ -16,13 +16,13 @@ import (
 
 const (
 	dropInHeader = `# Written by p2pctl setup. Each entry replaces the entry with the same prefix in other files, and has a copy of its keys.
-# Run p2pctl setup again after you edit this file, or it will no longer follow changes to those entries.
+# Run the same setup again after you edit this file, or it will no longer follow changes to those entries.
 `
 	portsHeader = "# Written by p2pctl setup. These registries share a host name with one that has a mirror.\n"
 )
 
 // dropInComment matches the header of mirrorsDropIn, whose second line differs between releases.
-var dropInComment = regexp.MustCompile(`\A# Written by p2pctl setup\..*\n# Run p2pctl setup again.*\n`)
+var dropInComment = regexp.MustCompile(`\A# Written by p2pctl setup\..*\n# Run .* setup again.*\n`)
 
 // registryOf returns the registry in a prefix such as ghcr.io:443/team.
 func registryOf(prefix string) string {
