@@ -159,6 +159,10 @@ spec:
         {{- end }}
       volumeMounts:
         - {name: hosts, mountPath: {{ $containerd.hostsDir | quote }}}
+        {{- /* Setup must resolve an existing mirror as containerd does, and before the cluster's DNS is available. */}}
+        {{- if $.Values.nodeResolvConf }}
+        - {name: resolv-conf, mountPath: /etc/resolv.conf, readOnly: true}
+        {{- end }}
         {{- if $dockerCerts }}
         - {name: docker-certs, mountPath: /etc/docker/certs.d, readOnly: true}
         {{- end }}
