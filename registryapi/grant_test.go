@@ -21,6 +21,7 @@ func TestEngineGrantAllowsOnlyLocalReads(t *testing.T) {
 		secret    = "SECRET"
 		grantHost = "127.0.0.1:05000"
 		plainHost = "127.0.0.1:5000"
+		farmHost  = registrytest.HostedPrefix + ":5000"
 	)
 	cfg := withUsers(t)
 	cfg.Grants = p2pengineapi.Grants(func(presented string, repo oci.Repository) bool {
@@ -33,6 +34,7 @@ func TestEngineGrantAllowsOnlyLocalReads(t *testing.T) {
 	_, other := pushAs(t, server, basicAuth("alice"), "team/other", "1")
 	base := "/v2/" + registrytest.HostedPrefix + "/team/"
 	granted := base + "app/manifests/" + manifest.String()
+	short := "/v2/team/app/manifests/" + manifest.String()
 	password := func(text string) []string {
 		return []string{"Authorization", "Basic " + base64.StdEncoding.EncodeToString([]byte("p2pengine:"+text))}
 	}
@@ -52,6 +54,9 @@ func TestEngineGrantAllowsOnlyLocalReads(t *testing.T) {
 		{"Podman manifest request", grantHost, "GET", granted, password(secret), true, false},
 		{"containerd without password", plainHost, "HEAD", granted + "?ns=" + grantHost, nil, false, true},
 		{"containerd with password", plainHost, "HEAD", granted + "?ns=" + grantHost, password(secret), true, false},
+		{"real name", farmHost, "GET", short, password(p2pengineapi.Password(secret)), true, false},
+		{"real name, wrong secret", farmHost, "GET", short, password(p2pengineapi.Password("guess")), false, false},
+		{"real name, push", farmHost, "PUT", short, password(p2pengineapi.Password(secret)), false, true},
 		{"no grant", plainHost, "GET", granted, nil, false, false},
 		{"wrong secret in User-Agent", plainHost, "GET", granted, docker("guess"), false, false},
 		{"wrong password", grantHost, "GET", granted, password("guess"), false, false},

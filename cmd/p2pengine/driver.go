@@ -118,6 +118,13 @@ func (s setup) grantName(i oci.Image) string {
 	return p2pengineapi.GrantName(s.registry, i.Repository) + "@" + i.Digest.String()
 }
 
+func (s setup) isHosted(repo oci.Repository) bool { return repo.Upstream == s.naming.HostedPrefix }
+
+// hostedAddress returns the address under which users pull hosted images, such as farm.internal:5000.
+func (s setup) hostedAddress() string {
+	return fmt.Sprintf("%s:%d", s.naming.HostedPrefix, s.registry.Port())
+}
+
 // localhost returns the node's address as it appears in image names.
 func (s setup) localhost() string {
 	if !hostnet.IsLocalhost(s.registry.Addr()) {

@@ -2,7 +2,6 @@ package engineconfig
 
 import (
 	"cmp"
-	"encoding/json"
 	"maps"
 	"path/filepath"
 	"slices"
@@ -11,6 +10,7 @@ import (
 	"go.yaml.in/yaml/v4"
 
 	"github.com/pullonce/pullonce/internal/engine/registriesconf"
+	"github.com/pullonce/pullonce/internal/engine/sigpolicy"
 )
 
 const signaturesHeader = "# Written by p2pctl setup. It contains copies of entries in the other files here.\n"
@@ -31,9 +31,8 @@ type signatureSettings struct {
 // change therefore copies each relevant entry and prefixes its name with the node's address.
 func planSignatures(e Engine, address string, registries []string) (Change, error) {
 	own := signaturesFileOf(e)
-	paths, _ := filepath.Glob(filepath.Join(filepath.Dir(own), "*.yaml"))
 	existing := map[string]table{}
-	for _, path := range slices.DeleteFunc(paths, func(path string) bool { return path == own }) {
+	for _, path := range signatureFiles(e) {
 		var settings signatureSettings
 		file, err := read(path)
 		if err := cmp.Or(err, inFile(path, yaml.Unmarshal([]byte(file.Text), &settings))); err != nil {
@@ -67,44 +66,38 @@ func planSignatures(e Engine, address string, registries []string) (Change, erro
 	return c, err
 }
 
+// signatureFiles returns the operator's files in the registries.d directories. Podman 6 reads all of the directories,
+// and ignores a file if an earlier directory has one of the same name.
+func signatureFiles(e Engine) []string {
+	var paths []string
+	seen := map[string]bool{filepath.Base(signaturesFileOf(e)): true}
+	for _, root := range []string{e.Dir, filepath.Join(e.Dir, "../../usr/share/containers")} {
+		for _, dir := range []string{"registries.rootful.d", "registries.d"} {
+			found, _ := filepath.Glob(filepath.Join(root, dir, "*.yaml"))
+			for _, path := range found {
+				if !seen[filepath.Base(path)] {
+					paths = append(paths, path)
+				}
+				seen[filepath.Base(path)] = true
+			}
+		}
+	}
+	return paths
+}
+
 // gpgPolicy returns the path of a signature policy that requires GPG signatures for images from registry, or "" if
 // there is none. It includes CRI-O's policies even for Podman, because the two engines share their mirrors.
+//
+// GPG signatures are stored outside the registry and looked up by image path. A mirror changes that path, so the lookup
+// would fail.
 func gpgPolicy(e Engine, registry string) string {
 	crio := filepath.Join(filepath.Dir(e.Dir), "crio")
 	paths, _ := filepath.Glob(filepath.Join(crio, "policies", "*.json")) // one for each Kubernetes namespace
-	for _, path := range append(paths, filepath.Join(crio, "policy.json"), filepath.Join(e.Dir, "policy.json")) {
-		if needsLookaside(path, registry) {
+	for _, path := range slices.Concat(paths, []string{filepath.Join(crio, "policy.json")}, sigpolicy.Paths(e.Dir)) {
+		policy, _ := sigpolicy.Read(path) // without a valid policy, the engine pulls nothing
+		if policy.NeedsGPG(registry) {
 			return path
 		}
 	}
 	return ""
-}
-
-// needsLookaside reports whether the policy at path requires GPG signatures for images from registry. GPG signatures
-// are stored outside the registry and looked up by image path. A mirror changes that path, so the lookup would fail.
-func needsLookaside(path, registry string) bool {
-	type requirement struct{ Type string }
-	var policy struct {
-		Default    []requirement
-		Transports struct{ Docker map[string][]requirement }
-	}
-	file, _ := read(path)
-	_ = json.Unmarshal([]byte(file.Text), &policy) // without a valid policy, the engine pulls nothing
-
-	scopes := policy.Transports.Docker
-	requirements := registriesconf.Lookup(scopes, registry)
-	if requirements == nil {
-		requirements = scopes[""]
-	}
-	if requirements == nil {
-		requirements = policy.Default
-	}
-
-	for scope, more := range scopes {
-		if strings.HasPrefix(scope, registry+"/") {
-			requirements = slices.Concat(requirements, more)
-		}
-	}
-
-	return slices.Contains(requirements, requirement{"signedBy"})
 }

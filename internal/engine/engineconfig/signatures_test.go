@@ -3,6 +3,7 @@ package engineconfig
 import (
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"testing"
 )
@@ -27,6 +28,25 @@ func TestSetupCopiesSigstoreSettingsToMirror(t *testing.T) {
 
 	undo(t, e)
 	checkFile(t, signaturesFileOf(e), "")
+}
+
+// Podman 6 also reads registries.rootful.d, and the directories in /usr/share/containers.
+func TestSignatureFilesIncludePodman6Directories(t *testing.T) {
+	root := t.TempDir()
+	want := []string{
+		root + "/etc/containers/registries.rootful.d/b.yaml",
+		root + "/etc/containers/registries.d/a.yaml",
+		root + "/usr/share/containers/registries.d/c.yaml",
+	}
+	e := Engine{Dir: root + "/etc/containers"}
+	for _, path := range append(want, root+"/usr/share/containers/registries.d/a.yaml", signaturesFileOf(e)) {
+		must(t, os.MkdirAll(filepath.Dir(path), 0o755))
+		must(t, os.WriteFile(path, nil, 0o644))
+	}
+
+	if got := signatureFiles(e); !slices.Equal(got, want) {
+		t.Errorf("signatureFiles = %q; want %q", got, want)
+	}
 }
 
 func TestSetupSkipsGPGSignedRegistry(t *testing.T) {

@@ -13,12 +13,15 @@ import (
 
 // Engines pass Order.Grant to the node's registry in one of two ways (ADR 34). With Docker, p2pengine puts the grant in
 // its User-Agent header, which Docker forwards to the registry. Podman and containerd pull the image by its GrantName
-// and send the grant as the password.
+// and send the grant as the password. If Podman must pull a hosted image by its real name, it sends Password instead.
 
 const grantProduct = "pullonce-grant/"
 
 // UserAgent returns a User-Agent value that makes Docker forward grant to the registry.
 func UserAgent(grant string) string { return "p2pengine " + grantProduct + grant }
+
+// Password returns a password that the node recognizes as grant under any of its names.
+func Password(grant string) string { return grantProduct + grant }
 
 // Grants implements registryapi.Grants with a function that reports whether secret is the grant for repo.
 type Grants func(secret string, repo oci.Repository) bool
@@ -28,7 +31,9 @@ func (g Grants) Covers(secret string, repo oci.Repository) bool { return g(secre
 
 // IsClaimed implements registryapi.Grants.
 func (Grants) IsClaimed(r *http.Request, ns string) bool {
-	return strings.Contains(r.UserAgent(), grantProduct) || usesGrantName(r, ns)
+	_, password, _ := r.BasicAuth()
+	isMarked := strings.Contains(r.UserAgent(), grantProduct) || strings.HasPrefix(password, grantProduct)
+	return isMarked || usesGrantName(r, ns)
 }
 
 // Parse implements registryapi.Grants.
@@ -36,6 +41,7 @@ func (Grants) Parse(r *http.Request, ns string) (secret string, u *url.URL, err 
 	secret, found := GrantIn(r.UserAgent())
 	if !found {
 		_, secret, found = r.BasicAuth()
+		secret = strings.TrimPrefix(secret, grantProduct)
 	}
 	if !found {
 		return "", nil, &auth.UnauthorizedError{Challenge: `Basic realm="p2pengine"`}
