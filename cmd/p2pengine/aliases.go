@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"log/slog"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/distribution/reference"
@@ -108,4 +109,38 @@ func (s setup) aliases(tags []string) map[oci.Image][]tagName {
 		}
 	}
 	return aliases
+}
+
+// A lookalike is a tag in the engine that would refer to a pin if its unknown address belonged to the farm.
+type lookalike struct {
+	repository string // as the engine names it
+	// hasUpstream is true if the name also specifies the pin's upstream, as in registry.lan:5000/ghcr.io/team/web.
+	hasUpstream bool
+}
+
+// lookalikes returns the engine's tags that may refer to pin, although aliases omits them.
+func (s setup) lookalikes(tags []string, pin oci.Image) (found []lookalike) {
+	for _, text := range tags {
+		if !strings.HasSuffix(text, ":"+pin.Tag) {
+			continue
+		}
+		named, err := reference.ParseNormalizedNamed(text)
+		if err != nil {
+			continue
+		}
+
+		address := reference.Domain(named)
+		isLocalBuild := address == "localhost" // as Podman names it
+		isUpstream := slices.Contains(s.naming.Upstreams, oci.CanonicalUpstream(address))
+		if _, match := s.naming.Resolve(address, reference.Path(named)); match != p2pengineapi.Unrelated {
+			continue
+		}
+
+		path, hasUpstream := strings.CutPrefix(reference.Path(named), pin.Repository.Upstream+"/")
+		hasPath := path == pin.Repository.Path || "library/"+path == pin.Repository.Path
+		if hasPath && !isLocalBuild && !isUpstream {
+			found = append(found, lookalike{named.Name(), hasUpstream})
+		}
+	}
+	return found
 }

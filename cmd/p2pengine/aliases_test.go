@@ -129,9 +129,6 @@ func TestAliasesInGuides(t *testing.T) {
 
 		// These names belong to other registries, or to local builds.
 		{name: "registry.lan:5000/team/app"},
-		{name: "registry.lan:5000/ghcr.io/team/app"},
-		{name: "172.17.0.1:5020/ghcr.io/team/app"},
-		{name: "farm.internal:6000/ghcr.io/app"},
 		{name: "farm.internal.example:5000/team/app"},
 		{name: "localhost:6000/team/app"},
 		{name: "localhost:5443/team/app"},
@@ -146,6 +143,45 @@ func TestAliasesInGuides(t *testing.T) {
 		{name: "farm.internal:7000/team/app"},
 		{name: "ghcr.io/farm.internal/team/app"},
 		{name: "registry-1.docker.io/ghcr.io/app"},
+	})
+}
+
+// A tag with an unknown address is never moved. It is reported if its name or its digest links it to the farm's tag.
+func TestAliasesWithUnknownAddress(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		old := webImage("1")
+		next := webImage("2")
+		unknown := webImage("3")
+		cases := []struct {
+			name       string
+			has        oci.Image
+			isReported bool
+		}{
+			{"registry.lan:5000/team/web:stable", old, true},
+			{"registry.lan/team/web:stable", old, true},
+			{"172.17.0.1:5020/docker.io/team/web:stable", unknown, true},
+			{"other.lan:5000/team/web:stable", unknown, false},
+			{"registry.lan:5000/team/web:other", old, false},
+			{"registry.lan:5000/ghcr.io/team/web:stable", old, false},
+			{"localhost/team/web:stable", old, false},
+			{"ghcr.io/team/web:stable", old, false},
+		}
+		h := startHost(t, next)
+		h.locked(func() { h.naming = naming(oci.DockerHub, "127.0.0.1:5000") })
+		for _, c := range cases {
+			h.setTag(c.name, c.has)
+		}
+
+		h.setOrders(pin(next))
+		h.locked(func() { h.orders.Earlier = map[oci.Image][]oci.Digest{h.orders.Pins[0].ByTag(): {old.Digest}} })
+		h.advance(time.Minute)
+
+		for _, c := range cases {
+			if _, isReported := h.report.TagNames[c.name]; isReported != c.isReported || h.images[c.name] != c.has {
+				t.Errorf("%s is at %s, reported = %t; want %s, %t",
+					c.name, h.images[c.name], isReported, c.has, c.isReported)
+			}
+		}
 	})
 }
 

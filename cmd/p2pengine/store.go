@@ -16,6 +16,7 @@ type store struct {
 	engine  driver
 	setup   setup
 	aliases map[oci.Image][]tagName // by tag
+	tags    []string                // the names of the engine's tags
 }
 
 // find looks up this host's platform of wanted by digest. If the engine does not have it, the result has an empty ID.
@@ -103,12 +104,20 @@ func (s store) moveTag(ctx context.Context, i image, name tagName, tag string, i
 }
 
 // reportTags sets r.Tags and r.TagNames.
-func (s store) reportTags(ctx context.Context, pins []oci.Image, r *p2pengineapi.Report) error {
+func (s store) reportTags(ctx context.Context, orders p2pengineapi.Orders, r *p2pengineapi.Report) error {
 	r.Tags = map[oci.Image]oci.Digest{}
 	r.TagNames = map[string]oci.Image{}
-	for _, pin := range pins {
+	for _, pin := range orders.Pins {
 		names := map[string]oci.Image{}
 		matches := true
+		add := func(full string, d oci.Digest) {
+			names[full] = pin.At(d)
+			if matches {
+				r.Tags[pin.ByTag()] = d
+				matches = d == pin.Digest
+			}
+		}
+
 		for _, name := range s.namesOf(pin.ByTag()) {
 			full := name.repository + ":" + pin.Tag
 			found, err := s.engine.inspect(ctx, full)
@@ -120,11 +129,12 @@ func (s store) reportTags(ctx context.Context, pins []oci.Image, r *p2pengineapi
 			}
 
 			// An alias that cannot be inspected counts as an image without a digest.
-			d := s.identify(found, pin.Repository, []oci.Image{pin.ByDigest()}).Digest
-			names[full] = pin.At(d)
-			if matches {
-				r.Tags[pin.ByTag()] = d
-				matches = d == pin.Digest
+			add(full, s.identify(found, pin.Repository, []oci.Image{pin.ByDigest()}).Digest)
+		}
+
+		for _, name := range s.setup.lookalikes(s.tags, pin) {
+			if d, isRelated := s.digestOfLookalike(ctx, name, pin, orders.Earlier[pin.ByTag()]); isRelated {
+				add(name.repository+":"+pin.Tag, d)
 			}
 		}
 
@@ -133,6 +143,31 @@ func (s store) reportTags(ctx context.Context, pins []oci.Image, r *p2pengineapi
 		}
 	}
 	return nil
+}
+
+// digestOfLookalike returns the digest that the engine has under name, and reports whether the tag probably came from
+// the farm. That requires the upstream in its name, or a digest that pin's tag has or had. Any registry could otherwise
+// have an unrelated image with the same path.
+func (s store) digestOfLookalike(
+	ctx context.Context, name lookalike, pin oci.Image, earlier []oci.Digest,
+) (d oci.Digest, isRelated bool) {
+	found, err := s.engine.inspect(ctx, name.repository+":"+pin.Tag)
+	if err == nil && found.id == "" {
+		return d, false
+	}
+
+	var digests []oci.Digest
+	for _, known := range s.setup.digestsOf(found) {
+		digests = append(digests, known.Digest)
+	}
+	digests = append(digests, found.digest)
+
+	for _, known := range append([]oci.Digest{pin.Digest}, earlier...) {
+		if slices.Contains(digests, known) {
+			return known, true
+		}
+	}
+	return digests[0], name.hasUpstream
 }
 
 // running returns the number of running containers for each image, keyed by digest reference.

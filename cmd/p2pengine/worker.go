@@ -167,7 +167,7 @@ func (w *worker) reconcile(ctx context.Context) (p2pengineapi.Report, error) {
 	w.setup.naming = w.orders.Naming
 	w.tags.refresh(ctx, w.engine, w.setup, w.orders, w.log)
 
-	s := store{w.engine, w.setup, w.setup.aliases(w.tags.names)}
+	s := store{w.engine, w.setup, w.setup.aliases(w.tags.names), w.tags.names}
 	report := p2pengineapi.Report{NoMirror: w.setup.noMirror, Images: map[oci.Image]p2pengineapi.ImageState{}}
 	report.OtherSnapshotter = w.setup.otherSnapshotter
 	report.NoTagList = w.tags.failed
@@ -195,7 +195,7 @@ func (w *worker) reconcile(ctx context.Context) (p2pengineapi.Report, error) {
 		report.Images[order.Image] = state
 	}
 
-	err := s.reportTags(ctx, w.orders.Pins, &report)
+	err := s.reportTags(ctx, w.orders, &report)
 	if err != nil {
 		return p2pengineapi.Report{}, err
 	}

@@ -141,6 +141,7 @@ func (d *Dispatcher) engineJobs() []warmupJob {
 // for that image includes the pinned tags, so that the engine applies them to its copy.
 func (d *Dispatcher) orders() p2pengineapi.Orders {
 	orders := p2pengineapi.Orders{Naming: p2pengineapi.NewNaming(d.cfg.Names, d.cfg.Listen)}
+	orders.Earlier = d.follower.latest().plan.Earlier
 	tags := map[oci.Image][]string{}
 	for _, pin := range d.follower.latest().plan.sortedPins() {
 		orders.Pins = append(orders.Pins, pin.Name)
@@ -238,23 +239,39 @@ func (d *Dispatcher) awaitEngineTags(ctx context.Context, images []oci.Image) er
 	var errs []error
 	for _, image := range pinned {
 		mustMove := slices.ContainsFunc(jobs, func(w warmupJob) bool { return w.Image.ByDigest() == image.ByDigest() })
-		state := r.Images[image.ByDigest()]
-		// The tag can have the right digest while the image is missing, if it refers to another platform.
-		hasMoved := state.Present && r.Tags[image.ByTag()] == image.Digest
-		if !mustMove || hasMoved {
-			continue
+		if mustMove {
+			errs = append(errs, checkEngineTag(r, isCurrent, image))
 		}
-
-		reason := "p2pengine will update the tag once the engine has the image"
-		if name := outdatedName(r, image); name != "" && state.Present && isCurrent {
-			reason = fmt.Sprintf("p2pengine does not move %.400q, which was set on the host or may belong to "+
-				"another farm; pull or remove that tag", name)
-		}
-		errs = append(errs, fmt.Errorf("the tag %s has not been updated in the container engine: %s",
-			image.ByTag(), cmp.Or(r.Error, state.Error, reason)))
 	}
 
 	return errors.Join(errs...)
+}
+
+// checkEngineTag returns an error unless r shows that pin's tag has moved under all of its names. isCurrent is true if
+// p2pengine has made the report for the current orders.
+func checkEngineTag(r p2pengineapi.Report, isCurrent bool, pin oci.Image) error {
+	state := r.Images[pin.ByDigest()]
+	// The tag can have the right digest while the image is missing, if it refers to another platform.
+	if hasMoved := state.Present && r.Tags[pin.ByTag()] == pin.Digest; hasMoved {
+		if r.NoTagList {
+			return fmt.Errorf("the tag %s may be outdated under other registry addresses, because the container "+
+				"engine cannot list its images", pin.ByTag())
+		}
+		return nil
+	}
+
+	reason := "p2pengine will update the tag once the engine has the image"
+	switch name := outdatedName(r, pin); {
+	case r.Engine == "":
+		reason = "p2pengine is not connected"
+	case !isCurrent:
+		reason = "p2pengine has not responded"
+	case name != "" && state.Present:
+		reason = fmt.Sprintf("p2pengine does not move %.400q, which was set on the host or may belong to "+
+			"another farm; pull or remove that tag", name)
+	}
+	return fmt.Errorf("the tag %s has not been updated in the container engine: %s",
+		pin.ByTag(), cmp.Or(r.Error, state.Error, reason))
 }
 
 // outdatedName returns the first of the engine's names for pin's tag that has another digest, or "" if there is none.

@@ -143,9 +143,8 @@ func (f namesFarm) checkAliases() {
 	}
 
 	const hubAlias, unrelated = "registry-1.docker.io/library/app:stable", "registry.lan:5000/library/app:stable"
-	for _, name := range []string{hubAlias, unrelated} {
-		f.onEach(func(_ int, h *engineHost) error { return h.tagImage(aliases[onHub][0], name) })
-	}
+	f.onEach(func(_ int, h *engineHost) error { return h.tagImage(aliases[onHub][0], hubAlias) })
+	f.onEach(func(_ int, h *engineHost) error { return h.tagImage(aliases[onQuay][0], unrelated) })
 	aliases[onHub] = append(aliases[onHub], hubAlias)
 
 	for name := range aliases {
@@ -154,7 +153,7 @@ func (f namesFarm) checkAliases() {
 	for name, names := range aliases {
 		f.wantStarts(next[name], names...)
 	}
-	f.wantStarts(old[onHub], unrelated)
+	f.wantStarts(old[onQuay], unrelated)
 
 	f.runOnLeader("rollback", hosted)
 	f.wantStarts(old[hosted], aliases[hosted]...)

@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"maps"
 	"net/http"
+	"net/netip"
 	"os"
 	"path/filepath"
 	"slices"
@@ -121,7 +122,7 @@ func dockerHost(programs string, config map[string]any) engineStarter {
 }
 
 func podmanHost(ctx context.Context, h *engineHost) error {
-	p, err := h.NewPodman(mirrors)
+	p, err := h.NewPodman(mirrors + "[[registry]]\nlocation = \"farm.internal:5000\"\ninsecure = true\n")
 	if err != nil {
 		return err
 	}
@@ -254,12 +255,13 @@ func (f *engineFarm) awaitRunning(name string, want ...*images.Image) {
 }
 
 // p2pctl warm --engine loads cached private images into every type of engine, even while the upstreams are down. Other
-// clients on the same hosts must not gain access to these images (P6).
+// clients on the same hosts must not gain access to these images (P6). The subtests share the farm to save time.
 func TestWarmLoadsPrivateImagesIntoAllEngines(t *testing.T) {
 	t.Parallel()
 	w := newWorld(t, "dockerd", "docker", "podman", "containerd", "ctr", containerd2+"/containerd", docker26+"/dockerd")
 	quay := w.upstream(t, "quay", hub.Config{}, netfarm.OneName("quay.io"))
 	quay.SetPassword(farmUser.User, farmUser.Password)
+	w.names["farm.internal"] = netip.MustParseAddr("127.0.0.1")
 	containerdStore := maps.Clone(dockerMirror)
 	containerdStore["features"] = map[string]bool{"containerd-snapshotter": true}
 	f := newEngineFarm(t, w, []string{hubUpstream, "quay.io: {auth_realm: '" + quay.TokenURL() + "'}"},
@@ -297,6 +299,17 @@ func TestWarmLoadsPrivateImagesIntoAllEngines(t *testing.T) {
 	w.put(t, w.hub, "team/large", "1", large)
 	f.runOnLeader("warm", "team/large:1", "--wait", "100%")
 
+	for name, check := range map[string]func(*engineHost){
+		"signature policy": f.checkSignaturePolicy,
+		"other addresses":  f.checkOtherAddresses,
+	} {
+		t.Run(name, func(t *testing.T) {
+			defer func(parent *testing.T) { f.t = parent }(f.t)
+			f.t = t
+			check(f.hosts[2])
+		})
+	}
+
 	f.must(w.hub.Close())
 	f.must(quay.Close())
 
@@ -306,6 +319,12 @@ func TestWarmLoadsPrivateImagesIntoAllEngines(t *testing.T) {
 		onAll(t, f.hosts, func(_ int, h *engineHost) error {
 			if err := h.deploy(byDigest, image); err != nil {
 				return err
+			}
+			if h.namePrefix != "" && image == hosted { // Docker also has the name without the node's address
+				id, err := h.replace(repo + ":stable")
+				if err := verifyImage(image, id, err); err != nil {
+					return err
+				}
 			}
 			return h.deploy(repo+":stable", image)
 		})

@@ -73,10 +73,15 @@ func (p *Podman) command() []string {
 // StartService starts the Podman API service and returns its socket path. Later calls to CLI go through the service, so
 // that closing the farm also stops any containers.
 func (p *Podman) StartService(ctx context.Context) (string, error) {
+	if err := writeFile(p.host.PodmanPolicyFile(), `{"default": [{"type": "insecureAcceptAnything"}]}`); err != nil {
+		return "", err
+	}
+
 	p.socket = filepath.Join(p.dir, "p.sock")
 	_, err := p.host.Start(ctx, Spec{
 		Args:    append(p.command(), "system", "service", "--time", "0", "unix://"+p.socket),
 		Env:     p.env,
+		Binds:   map[string]string{"/etc/containers/policy.json": p.host.PodmanPolicyFile()},
 		OwnPIDs: true,
 		Ready: func(ctx context.Context) error {
 			_, err := p.CLI(ctx, "images")
@@ -84,6 +89,12 @@ func (p *Podman) StartService(ctx context.Context) (string, error) {
 		},
 	})
 	return p.socket, err
+}
+
+// PodmanPolicyFile returns the path of the signature policy that the host's Podman service and p2pengine read. The
+// service has the file mounted, so overwrite it instead of replacing it.
+func (h *Host) PodmanPolicyFile() string {
+	return filepath.Join(h.dir, ".config/containers/policy.json")
 }
 
 // Buildah runs buildah with podman's image store and returns its stdout.

@@ -108,6 +108,33 @@ func TestPinReportsTagsThatDidNotMove(t *testing.T) {
 			r.TagNames = map[string]oci.Image{tag.String(): next, alias: old}
 		})
 		wantFailure(alias)
+
+		engine.Change(func(r *p2pengineapi.Report) {
+			r.Tags[tag] = next.Digest
+			r.TagNames = nil
+			r.NoTagList = true
+		})
+		wantFailure("cannot list its images")
+	})
+}
+
+// The node still has p2pengine's last report when the pin changes, but must not promise that the tag will move.
+func TestPinReportsP2pengineThatJustStopped(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.RolloutFarm(t, 1)
+		image := testfarm.WebImageRef(testfarm.PutImage(t, f, 2825, testfarm.Web, "stable", 2048))
+		image.Tag = "stable"
+		testfarm.RunImageCommand(t, f, imageapi.Warm, image.String(),
+			imageapi.Request{TTLSeconds: testfarm.Hour, Engine: true})
+		if _, err := f.Nodes[0].Admin().EngineOrders(t.Context(), p2pengineapi.Report{Engine: "docker"}); err != nil {
+			t.Fatal(err)
+		}
+		time.Sleep(time.Second)
+
+		failed := testfarm.RunImageCommand(t, f, imageapi.SetPin, image.String(), imageapi.Request{}).Failed
+		if len(failed) != 1 || !strings.Contains(failed[0].Error, "p2pengine is not connected") {
+			t.Errorf("failed hosts = %+v; want one whose p2pengine is not connected", failed)
+		}
 	})
 }
 

@@ -25,6 +25,8 @@ type Orders struct {
 	// Pins lists all pinned and blocked tags, with their digests. p2pengine reports their state in Report.Tags, but
 	// changes only the tags in Order.Tags.
 	Pins []oci.Image `json:"pins,omitempty"`
+	// Earlier maps each pinned tag to its previous digests, by which p2pengine recognizes it under unknown addresses.
+	Earlier map[oci.Image][]oci.Digest `json:"earlier,omitempty"`
 	// Naming lets p2pengine recognize the other names that the engine has for these images.
 	Naming Naming `json:"naming,omitzero"`
 }
