@@ -16,6 +16,7 @@ import (
 
 	"github.com/pullonce/pullonce/internal/admin/adminapi"
 	"github.com/pullonce/pullonce/internal/engine/engineconfig"
+	"github.com/pullonce/pullonce/internal/support/version"
 )
 
 func newConfig(a *app) *cobra.Command {
@@ -43,7 +44,8 @@ func newConfigCheck(a *app) *cobra.Command {
 		Short: "Report all errors in a configuration without starting anything",
 		Long: `p2pctl config check reports all errors in a configuration file, with line numbers. It also
 reads the files that the configuration refers to, such as passwords and certificates. It
-needs the p2pd binary but no running node, and it changes nothing.
+needs no running node, and it changes nothing. It runs the p2pd binary from its own directory
+or from PATH, and reports an error if that binary has another version.
 
 Without FILE, it checks the file that p2pd would read if started from this shell: P2PD_CONFIG,
 or /etc/p2pd/p2pd.yaml. Environment variables such as P2PD_ZONE always apply.
@@ -70,7 +72,36 @@ func (a *app) checkConfig(ctx context.Context, args []string) error {
 	if len(args) > 0 {
 		flags = []string{"--config", args[0]}
 	}
-	return a.printProblems(a.configProblems(ctx, nil, nil, flags...))
+
+	mismatch, err := versionProblems(ctx)
+	if err != nil {
+		return err
+	}
+	problems, err := a.configProblems(ctx, nil, nil, flags...)
+	return a.printProblems(append(problems, mismatch...), err)
+}
+
+// versionProblems returns a problem if p2pd belongs to another release. Before an upgrade, the installed p2pd would
+// otherwise approve a configuration that the new release rejects.
+func versionProblems(ctx context.Context) ([]configProblem, error) {
+	p2pd, err := findP2pd()
+	if err != nil {
+		return nil, err
+	}
+	out, err := exec.CommandContext(ctx, p2pd, "--version").Output()
+	if err != nil {
+		return nil, fmt.Errorf("%s --version: %w", p2pd, err)
+	}
+
+	found := strings.TrimSpace(strings.TrimPrefix(string(out), "p2pd version "))
+	if found == version.String() {
+		return nil, nil
+	}
+	return []configProblem{{
+		Source: p2pd,
+		Text: fmt.Sprintf("the configuration was checked for version %s instead of %s: "+
+			"put the p2pd of this release in the same directory as p2pctl", found, version.String()),
+	}}, nil
 }
 
 // serviceProblems checks the configuration using p2pd.service's environment. It omits problems with the token file,
