@@ -8,6 +8,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/pullonce/pullonce/internal/admin/adminapi"
+	"github.com/pullonce/pullonce/internal/support/helptext"
 	"github.com/pullonce/pullonce/internal/support/version"
 )
 
@@ -61,6 +62,7 @@ problem that needs attention, 4 no node is reachable.`,
 	addCompletion(a, root)
 	addExamples(root)
 	explainArgumentErrors(root)
+	helptext.HideBooleanValues(root)
 	root.SetFlagErrorFunc(explainFlagError)
 	return root
 }

@@ -24,6 +24,7 @@ import (
 	"github.com/pullonce/pullonce/internal/blobstore"
 	"github.com/pullonce/pullonce/internal/config"
 	"github.com/pullonce/pullonce/internal/engine/engineconfig"
+	"github.com/pullonce/pullonce/internal/support/helptext"
 	"github.com/pullonce/pullonce/internal/support/hostnet"
 	"github.com/pullonce/pullonce/internal/support/version"
 	"github.com/pullonce/pullonce/node"
@@ -119,6 +120,7 @@ func newCommand(stdout, stderr io.Writer) *cobra.Command {
 
 	cmd.SetFlagErrorFunc(func(_ *cobra.Command, err error) error { return fmt.Errorf("%w: %w", err, errUsage) })
 	config.AddFlags(cmd.Flags())
+	helptext.HideBooleanValues(cmd)
 	cmd.AddCommand(newCheck(stdout), newReserve(), newProxy(stderr))
 	return cmd
 }

@@ -27,6 +27,7 @@ import (
 	"github.com/pullonce/pullonce/internal/admin/doctor"
 	"github.com/pullonce/pullonce/internal/engine/engineconfig"
 	"github.com/pullonce/pullonce/internal/rollout/p2pengineapi"
+	"github.com/pullonce/pullonce/internal/support/helptext"
 	"github.com/pullonce/pullonce/internal/support/version"
 )
 
@@ -103,6 +104,7 @@ func run(ctx context.Context, args []string, stdout, stderr io.Writer) int {
 	flags.BoolVar(&o.purge, "purge", false,
 		"delete all containers and layers that use fast start, then exit (used by p2pctl setup --undo --fast-start)")
 
+	helptext.HideBooleanValues(cmd)
 	cmd.SetArgs(args)
 	cmd.SetOut(stdout)
 	cmd.SetErr(stderr)
