@@ -26,6 +26,16 @@ pullonce_zone: ""
 # selects Podman if it is installed, and the other engines if they are running.
 pullonce_engines: auto
 
+# Whether the engines can push and pull hosted images, such as farm.internal:5000/team/web. null keeps the host's current
+# setting. See docs/hosted.md.
+pullonce_hosted: null
+
+# The farm's users, as a map from names to passwords. A user whose password is null is removed. Other users are kept.
+pullonce_users: {}
+
+# The document for p2pctl user permissions, as a map. null keeps the farm's current permissions.
+pullonce_permissions: null
+
 # Whether engines and builders inside the host's containers can pull through its node, on port 5020. See docs/ci.md.
 pullonce_containers: false
 

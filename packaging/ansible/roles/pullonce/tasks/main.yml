@@ -116,6 +116,12 @@
   ansible.builtin.import_tasks: ready.yml
   when: not ansible_check_mode # check mode does not start a stopped node
 
+- name: Manage the users and permissions
+  ansible.builtin.include_tasks: users.yml
+  when:
+    - inventory_hostname == pullonce_first_server
+    - pullonce_users | length > 0 or pullonce_permissions is not none
+
 - name: Set up the engines
   ansible.builtin.import_tasks: engines.yml
 
@@ -129,6 +135,10 @@
 - name: Remove the registry proxy configuration
   ansible.builtin.import_tasks: undo_proxy.yml
   when: pullonce_docker_proxy is not none and not pullonce_docker_proxy | bool
+
+- name: Enable or disable hosted images
+  ansible.builtin.include_tasks: hosted.yml
+  when: pullonce_hosted is not none
 
 - name: Set up fast start
   ansible.builtin.import_tasks: fast_start.yml

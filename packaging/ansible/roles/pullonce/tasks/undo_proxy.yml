@@ -1,6 +1,6 @@
 - name: Check whether Docker uses the registry proxy
   ansible.builtin.stat:
-    path: /etc/systemd/system/docker.service.d/zz-pullonce-proxy.conf
+    path: "{{ pullonce_proxy_drop_in_path }}"
     get_checksum: false
   register: pullonce_proxy_drop_in
 

@@ -3,9 +3,14 @@
 
 pullonce_token_name: "{{ 'server' if inventory_hostname in groups.pullonce_servers else 'agent' }}.token"
 
+# The server that runs commands for the whole farm. --limit can exclude a server that is down.
+pullonce_first_server: "{{ groups.pullonce_servers | select('in', ansible_play_hosts_all) | first | default('') }}"
+
 pullonce_auto_engines: "{{ ['docker', 'containerd', 'crio', 'podman'] | select('in', pullonce_found_engines.stdout_lines) }}"
 pullonce_host_engines: "{{ pullonce_auto_engines if pullonce_engines == 'auto' else pullonce_engines }}"
 pullonce_capable_engines: "{{ pullonce_host_engines | intersect(['docker', 'containerd']) }}"
+
+pullonce_proxy_drop_in_path: /etc/systemd/system/docker.service.d/zz-pullonce-proxy.conf
 
 # The plan for Docker's mirror or proxy lists effects only if it restarts Docker. Check mode skips the plan.
 pullonce_restarts_docker: "{{ not ansible_check_mode and 'effects' in pullonce_docker_plan.stdout | from_json }}"
