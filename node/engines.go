@@ -55,7 +55,7 @@ func (n *Node) addSurvey(s *adminapi.NodeStatus) {
 	s.ProxyProblem = survey.ProxyProblem
 	s.OverrideProblem = survey.OverrideProblem
 	s.SetupProblem = survey.SetupProblem
-	s.SetupNotice = cmp.Or(n.plainLogins.notice(n.cfg.Hosted.Prefix), survey.SetupNotice)
+	s.SetupNotice = cmp.Or(survey.SetupNotice, n.plainLogins.notice(n.cfg.Hosted.Prefix))
 	s.CertificateProblem = n.certificateProblem()
 
 	isServerPod := n.cfg.InPod && n.server

@@ -39,13 +39,15 @@ func (a *app) setUpAllHosted(ctx context.Context, o setupOptions) error {
 		step(e.Name, plan, err)
 	}
 
-	hasName := func(e engineconfig.Engine) bool { return e.ResolvesHostedPrefix() || e.ProxiesHosted() }
 	if others := engineconfig.OtherClients(); o.undo {
 		plan, err := hostedUndo(others)
 		step(others.Name, plan, err)
-	} else if !slices.ContainsFunc(engines, hasName) {
-		plan, err := a.nameSetup(ctx, others)
-		step(others.Name, plan, err)
+	} else if !slices.ContainsFunc(engines, engineconfig.Engine.ResolvesHostedPrefix) {
+		if plan, err := a.nameSetup(ctx, others); err != nil && len(engines) > 0 { // the engines work without the name
+			a.inform("clients such as crane were not set up, because %v", err)
+		} else {
+			step(others.Name, plan, err)
+		}
 	}
 
 	return cmp.Or(errors.Join(failures...), a.printSteps(plans, o))

@@ -3,6 +3,7 @@
 package kube_test
 
 import (
+	"fmt"
 	"os"
 	"path/filepath"
 	"strings"
@@ -13,8 +14,8 @@ import (
 	"github.com/pullonce/pullonce/test/systemtest"
 )
 
-// The chart leaves a registry with a working mirror alone until the operator sets its url (P16). After that, restarts
-// of the agent must keep the node in place, although it cannot answer while setup runs.
+// The chart leaves a registry with a working mirror alone until the operator sets its url (P16). Restarts and
+// upgrades must keep the node where it is already in place, although it cannot answer while setup runs.
 func TestChartKeepsExistingMirror(t *testing.T) {
 	systemtest.OnlyLong(t, "TestPodKeepsMirrorThatIsDownAtRestart covers the same decisions")
 	l := lifecycle{cluster: newCluster(t, hub.Config{Users: map[string]string{hubUser.Username: hubUser.Password}})}
@@ -32,7 +33,15 @@ func TestChartKeepsExistingMirror(t *testing.T) {
 
 	const existing = "[host.\"https://" + corpRegistry + "\"]\n  capabilities = [\"pull\", \"resolve\"]\n"
 	dir := l.prepareNode(t, "n2").Dir()
-	writeFiles(t, dir, map[string]string{"etc/containerd/certs.d/docker.io/hosts.toml": existing})
+	const nodeFirst = "[host.\"http://127.0.0.1:5000\"]\n  capabilities = [\"pull\", \"resolve\"]\n" + existing
+	const upgraded = "/etc/containerd/certs.d/ghcr.io/hosts.toml"
+	writeFiles(t, dir, map[string]string{
+		"etc/containerd/certs.d/docker.io/hosts.toml": existing,
+		// An earlier release has already put the node in front of the mirror for ghcr.io.
+		upgraded[1:]: nodeFirst,
+		"etc/containerd/certs.d/pullonce-undo.json": fmt.Sprintf(
+			`{"mirrors": ["127.0.0.1:5000"], "originals": {%q: {"text": %q, "exists": true}}}`, upgraded, existing),
+	})
 	l.boot(t, "n2")
 	l.publishPullonce(t)
 	l.prepareInstall(t)
@@ -42,6 +51,10 @@ func TestChartKeepsExistingMirror(t *testing.T) {
 		t.Helper()
 		l.run(t, l.installCommand(t, flags)...)
 		agent := l.awaitPods(t, agents, 1)[0].Metadata.Name
+		if raw, err := os.ReadFile(dir + upgraded); err != nil || string(raw) != nodeFirst {
+			t.Errorf("with the flags %q, %s = %q, %v; want the node to stay first", flags, upgraded, raw, err)
+		}
+
 		raw, err := os.ReadFile(filepath.Join(dir, "etc/containerd/certs.d/docker.io/hosts.toml"))
 		must(t, err)
 		return string(raw), l.run(t, "kubectl", "logs", agent, "-c", "setup")
@@ -61,11 +74,7 @@ func TestChartKeepsExistingMirror(t *testing.T) {
 		t.Errorf("pod runs %s; want %s from the existing mirror", id, approved.Digest)
 	}
 
-	// Without the url again, the files look like those of a release that put the node in front of every mirror.
-	const withURL = `--set 'config.upstreams.docker\.io.url=https://registry-1.docker.io'`
-	for _, flags := range []string{withURL, "--reset-values"} {
-		if file, _ := upgrade(flags); !strings.HasPrefix(file, `[host."http://127.0.0.1:5000"]`) {
-			t.Fatalf("with the flags %q, hosts.toml = %q; want the node first", flags, file)
-		}
+	if file, _ := upgrade(`--set 'config.upstreams.docker\.io.url=https://registry-1.docker.io'`); file != nodeFirst {
+		t.Errorf("hosts.toml with a url for docker.io = %q; want the node first", file)
 	}
 }

@@ -55,8 +55,8 @@ type NodeStatus struct {
 	// CertificateProblem describes a registry certificate that no longer matches the engine's hosts.toml files, and how
 	// to correct it. It is empty if there is none.
 	CertificateProblem string `json:"certificate_problem,omitempty"`
-	// SetupProblem and SetupNotice explain why p2pctl setup must run again on the host, or are empty. Only a
-	// SetupProblem makes pulls fail.
+	// SetupProblem and SetupNotice explain why p2pctl setup must run again on the host, or are empty. A
+	// SetupProblem makes pulls fail, or can expose a password.
 	SetupProblem string `json:"setup_problem,omitempty"`
 	SetupNotice  string `json:"setup_notice,omitempty"`
 	// NoUDP reports whether the node receives no UDP gossip even though it has discovered other members.

@@ -109,7 +109,7 @@ func (l *changeList) undoHosted(e Engine) error {
 	}
 
 	if e.UsesRegistriesConf() {
-		if err := l.set("", podmanCertificate(e, name.mirror().HostedAddress()), Content{}); err != nil {
+		if err := l.removePodmanTrust(e, name.mirror().HostedAddress()); err != nil {
 			return err
 		}
 	}
@@ -177,7 +177,7 @@ func hostedPodmanFiles(l *changeList, e Engine, m Mirror) error {
 		return err
 	}
 	address := m.HostedAddress()
-	if err := l.setPodmanTrust(e, certificate, address); err != nil {
+	if err := l.addPodmanTrust(e, certificate, address); err != nil {
 		return err
 	}
 

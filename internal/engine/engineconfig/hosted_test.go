@@ -187,9 +187,12 @@ func TestCheckHosted(t *testing.T) {
 		{proxy: "http://proxy.invalid", noProxy: "localhost", want: "NO_PROXY"},
 		{proxy: "http://proxy.invalid", noProxy: ".internal"},
 		{file: certificate, want: certificate},
-		{file: "certs.d/farm.internal:5000/" + trustedName},
+		{file: "certs.d/farm.internal/ca.crt", want: "ca.crt"},
+		{file: "certs.d/farm.internal:5443/" + trustedName, want: trustedName},
+		{line: "127.0.0.1 farm.internal\n", proxy: "http://proxy.invalid"},
 	} {
 		e := packagedHost(t, "docker", localhostLine+c.line)
+		apply(t, e, hosting) // installs the node's certificate for the name
 		e.queryDocker = func(context.Context, Engine) (dockerInfo, error) {
 			return dockerInfo{HTTPProxy: c.proxy, NoProxy: c.noProxy}, nil
 		}
@@ -265,6 +268,35 @@ func TestNameReturnsOnlyAfterBoot(t *testing.T) {
 		if err != nil || strings.Contains(got, "\n127.0.0.1 farm.internal #") != c.want {
 			t.Errorf("%s: /etc/hosts = %q, %v; want setup's line: %t", name, got, err, c.want)
 		}
+	}
+}
+
+func TestSetupKeepsOthersCertificates(t *testing.T) {
+	docker := packagedHost(t, "docker", localhostLine)
+	podman := engineBeside(t, docker, "podman")
+	editFile(t, filepath.Join(dockerHostsDir(docker), "registry.corp:5443", trustedName), "", "the operator's CA")
+	apply(t, docker, hosting)
+	must(t, os.Mkdir(podman.Dir, 0o755))
+	must(t, os.Symlink(dockerHostsDir(docker), filepath.Join(podman.Dir, "certs.d")))
+	before := filesIn(t, dockerHostsDir(docker))
+
+	apply(t, podman, hosting)
+	undo(t, podman)
+	if got := filesIn(t, dockerHostsDir(docker)); !maps.Equal(got, before) {
+		t.Errorf("shared certs.d after Podman's setup and undo = %q; want %q", got, before)
+	}
+
+	undo(t, docker)
+	checkFile(t, filepath.Join(dockerHostsDir(docker), "registry.corp:5443", trustedName), "the operator's CA")
+}
+
+func TestOfflineSetupKeepsCustomPrefix(t *testing.T) {
+	e := packagedHost(t, "containerd", localhostLine)
+	apply(t, hosted(e), Mirror{Address: mirror.Address, Upstreams: mirror.Upstreams, HostedPrefix: "images.corp"})
+
+	offline := Mirror{Address: mirror.Address, Upstreams: mirror.Upstreams, NotRunning: true}
+	if changes, err := e.Plan(t.Context(), offline); len(changes) > 0 || err != nil {
+		t.Errorf("Plan without a running node = %v, %v; want no change", changes, err)
 	}
 }
 

@@ -83,8 +83,19 @@ func (e Engine) hostsAddresses(name string) []string {
 	return etchosts.Addresses(file.Text, name)
 }
 
+// operatorsAddresses returns the addresses that /etc/hosts lists for the hosted prefix, except in setup's line.
+func (e Engine) operatorsAddresses(m Mirror) []string {
+	name, _ := localFiles().hostedName(e) // Plan reports an invalid file
+	file, _ := read(e.etcPath(etchosts.Path))
+	return etchosts.Addresses(etchosts.Without(file.Text, name.line()), m.HostedPrefix)
+}
+
 // checkName returns an error if the hosted prefix cannot safely point at the node.
 func (e Engine) checkName(ctx context.Context, m Mirror) error {
+	if own := e.operatorsAddresses(m); len(own) > 0 && len(slices.DeleteFunc(own, m.hasIP)) == 0 {
+		return nil // setup adds no line
+	}
+
 	var active []proxySettings // may come from a flag, or from a dockerd that runs without systemd
 	if e.queryDocker != nil {
 		info, err := e.queryDocker(ctx, e)
@@ -116,21 +127,20 @@ func (e Engine) checkName(ctx context.Context, m Mirror) error {
 // checkDockerWithLine returns an error if setup's line in /etc/hosts, even if it is for another engine, would make
 // Docker send passwords to anything other than the node. It does not query dockerd, which docker.socket would start.
 func (e Engine) checkDockerWithLine(ctx context.Context, m Mirror, proxies ...proxySettings) error {
-	name, _ := localFiles().hostedName(e) // Plan reports an invalid file
-	file, _ := read(e.etcPath(etchosts.Path))
-	listed := etchosts.Addresses(etchosts.Without(file.Text, name.line()), m.HostedPrefix)
-	if others := slices.DeleteFunc(listed, m.hasIP); len(others) > 0 {
+	if others := slices.DeleteFunc(e.operatorsAddresses(m), m.hasIP); len(others) > 0 {
 		return fmt.Errorf("%s points %s at %s", e.etcPath(etchosts.Path), m.HostedPrefix, others[0])
 	}
 
 	docker := Engine{Dir: e.etcPath("/etc/docker")}
-	certificates, _ := filepath.Glob(filepath.Join(dockerHostsDir(docker), m.HostedPrefix+"[:_]*", "*.crt"))
-	if others := slices.DeleteFunc(certificates, isCertificateFile); len(others) > 0 {
-		return fmt.Errorf("%s would have no effect, because Docker does not verify loopback addresses", others[0])
-	}
 	if e.hasRegistryProxy() {
-		return fmt.Errorf("Docker uses the registry proxy, and would send the password for %s to this host's port 80 "+
-			"after a failed login", m.HostedPrefix)
+		return fmt.Errorf("with the registry proxy, Docker would send the password for %s to this host's port 80 after "+
+			"a failed login: if that port is safe, add the name to %s yourself", m.HostedPrefix, etchosts.Path)
+	}
+	for _, port := range []string{"", "[:_]*"} {
+		certificates, _ := filepath.Glob(filepath.Join(dockerHostsDir(docker), m.HostedPrefix+port, "*.crt"))
+		if others := slices.DeleteFunc(certificates, isCertificateCopy); len(others) > 0 {
+			return fmt.Errorf("%s would have no effect, because Docker does not verify loopback addresses", others[0])
+		}
 	}
 
 	configured, _, _ := docker.takeProxySettings(ctx) // fails without systemd

@@ -96,7 +96,7 @@ func (h hostsTree) plan(e Engine, m Mirror, registries []string) ([]Change, erro
 
 	obsolete := slices.DeleteFunc(h.files(), func(path string) bool {
 		_, wasChanged := r.Originals[path]
-		isNodeDir := exists(filepath.Join(filepath.Dir(path), trustedName)) // setup has only added a certificate
+		isNodeDir := isCertificateCopy(filepath.Join(filepath.Dir(path), trustedName)) // setup only added this file
 		return !wasChanged || isNodeDir ||
 			slices.ContainsFunc(registries, func(name string) bool { return h.path(name) == path })
 	})
@@ -270,7 +270,7 @@ func certificateSettings(dir string, nodeCertificate ...string) string {
 		Client [][]string `toml:"client,omitempty"`
 	}
 	settings.CA, _ = filepath.Glob(filepath.Join(dir, "*.crt"))
-	settings.CA = append(slices.DeleteFunc(settings.CA, isCertificateFile), nodeCertificate...)
+	settings.CA = append(slices.DeleteFunc(settings.CA, isCertificateCopy), nodeCertificate...)
 
 	certificates, _ := filepath.Glob(filepath.Join(dir, "*.cert"))
 	for _, certificate := range certificates {

@@ -2,6 +2,7 @@ package engineconfig
 
 import (
 	"crypto/tls"
+	"crypto/x509"
 	"encoding/pem"
 	"errors"
 	"fmt"
@@ -32,12 +33,25 @@ const (
 	nodeConfigDir       = "/etc/p2pd"
 	nodeCertificateName = "loopback-tls.pem"
 	// trustedName is the name of the certificate's copies in an engine's certs.d.
-	trustedName = "pullonce.crt"
+	trustedName        = "pullonce.crt"
+	certificateSubject = "Pullonce node"
 )
 
 // isCertificateFile reports whether path is NodeCertificateFile or one of its copies.
 func isCertificateFile(path string) bool {
 	return filepath.Base(path) == nodeCertificateName || filepath.Base(path) == trustedName
+}
+
+// isCertificateCopy reports whether the file at path holds a node's certificate, rather than a CA certificate that the
+// operator has saved under the same name.
+func isCertificateCopy(path string) bool {
+	file, _ := read(path)
+	block, _ := pem.Decode([]byte(file.Text))
+	if filepath.Base(path) != trustedName || block == nil {
+		return false
+	}
+	certificate, err := x509.ParseCertificate(block.Bytes)
+	return err == nil && certificate.Subject.CommonName == certificateSubject
 }
 
 // etcPath returns the path of a file in /etc, relative to the engine's directory so that tests can move both.
@@ -102,7 +116,7 @@ func (m Mirror) namedAddresses() []string {
 }
 
 // withAssumedPrefix returns m with a hosted prefix even if the node is not running and cannot report it. The prefix is
-// then taken from the existing certificate, or is the default.
+// then taken from an earlier setup, or is the default.
 func (e Engine) withAssumedPrefix(m Mirror) Mirror {
 	if !m.NotRunning || m.HostedPrefix != "" {
 		return m
@@ -112,6 +126,9 @@ func (e Engine) withAssumedPrefix(m Mirror) Mirror {
 	file, _ := read(e.etcPath(NodeCertificateFile)) // planNodeCertificate reports errors
 	if names := certificateNames(file.Text); len(names) > 1 && upstreamPattern.MatchString(names[1]) {
 		m.HostedPrefix = names[1]
+	}
+	if name, err := localFiles().hostedName(e); err == nil && name.lists(e) { // planHosted reports errors
+		m.HostedPrefix = name.Prefix
 	}
 	return m
 }
@@ -198,7 +215,9 @@ func (e Engine) certificateCopies() (paths []string) {
 		found, _ := filepath.Glob(filepath.Join(e.etcPath(dir), trustedName))
 		paths = append(paths, found...)
 	}
-	return slices.DeleteFunc(paths, func(path string) bool { return isManagedElsewhere(filepath.Dir(path)) })
+	return slices.DeleteFunc(paths, func(path string) bool {
+		return isManagedElsewhere(filepath.Dir(path)) || !isCertificateCopy(path)
+	})
 }
 
 // removeUnusedCertificate adds the change that deletes the node's certificate if l deletes its last copy.
@@ -222,7 +241,7 @@ func withNodeCertificate(file Content, m Mirror) (Content, error) {
 		return file, nil
 	}
 
-	certificate, key, err := dockerproxy.NewCertificate("Pullonce node", names)
+	certificate, key, err := dockerproxy.NewCertificate(certificateSubject, names)
 	return Content{string(certificate) + string(key), true}, err
 }
 
@@ -249,7 +268,7 @@ func (l *changeList) removeTrust(e Engine, kept []string) error {
 	paths, _ := filepath.Glob(filepath.Join(dockerHostsDir(e), "*", trustedName))
 	for _, path := range paths {
 		dir := filepath.Dir(path)
-		if slices.Contains(kept, dir) || isManagedElsewhere(dir) {
+		if slices.Contains(kept, dir) || isManagedElsewhere(dir) || !isCertificateCopy(path) {
 			continue
 		}
 

@@ -104,10 +104,10 @@ func (v surveyor) podman6Files(e Engine) map[string]registriesconf.Entries {
 }
 
 // podman6Entry returns an entry for prefix from a file that only Podman 6 reads, and that file's path. It returns nil
-// if there is no such entry.
+// if no such entry has any settings.
 func (f podmanFiles) podman6Entry(prefix string) (registriesconf.Entry, string) {
 	for _, path := range slices.Sorted(maps.Keys(f.podman6)) {
-		if entry, _ := f.podman6[path].For(prefix); entry != nil {
+		if entry, name := f.podman6[path].For(prefix); !entry.IsPlain(name) {
 			return entry, path
 		}
 	}

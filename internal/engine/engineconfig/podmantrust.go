@@ -1,6 +1,7 @@
 package engineconfig
 
 import (
+	"os"
 	"path/filepath"
 	"slices"
 )
@@ -26,7 +27,7 @@ func podmanCertificate(e Engine, address string) string {
 // trustNodeInPodman adds the changes that make Podman and CRI-O trust the node's certificate for address, the result of
 // podmanAddress, and for no other address.
 func (l *changeList) trustNodeInPodman(e Engine, m Mirror, address string) error {
-	if err := l.setPodmanTrust(e, ""); err != nil || address == m.Address {
+	if err := l.removePodmanTrust(e, "*"); err != nil || address == m.Address {
 		return err
 	}
 
@@ -34,22 +35,27 @@ func (l *changeList) trustNodeInPodman(e Engine, m Mirror, address string) error
 	if err != nil {
 		return err
 	}
-	return l.setPodmanTrust(e, certificate, address)
+	return l.addPodmanTrust(e, certificate, address)
 }
 
-// setPodmanTrust adds the changes that install certificate for the given addresses. If certificate is "", they remove
-// it for all addresses instead.
-func (l *changeList) setPodmanTrust(e Engine, certificate string, addresses ...string) error {
-	var paths []string
-	for _, address := range addresses {
-		paths = append(paths, podmanCertificate(e, address))
-	}
-	if certificate == "" {
-		paths, _ = filepath.Glob(podmanCertificate(e, "*"))
-	}
+// addPodmanTrust adds the change that installs certificate for address.
+func (l *changeList) addPodmanTrust(e Engine, certificate, address string) error {
+	return l.set(filepath.Join(e.Dir, "certs.d"), podmanCertificate(e, address), Content{certificate, true})
+}
 
+// removePodmanTrust adds the changes that remove the node's certificate for the addresses that match pattern. It keeps
+// the copies in a directory that is shared with Docker, as long as Docker is set up.
+func (l *changeList) removePodmanTrust(e Engine, pattern string) error {
+	docker := Engine{Dir: e.etcPath("/etc/docker")}
+	paths, _ := filepath.Glob(podmanCertificate(e, pattern))
 	for _, path := range paths {
-		if err := l.set(filepath.Join(e.Dir, "certs.d"), path, Content{certificate, certificate != ""}); err != nil {
+		own, _ := os.Stat(path)
+		dockers, _ := os.Stat(filepath.Join(dockerHostsDir(docker), filepath.Base(filepath.Dir(path)), trustedName))
+		if !isCertificateCopy(path) || (os.SameFile(own, dockers) && exists(docker.recordPath())) {
+			continue
+		}
+
+		if err := l.set(filepath.Join(e.Dir, "certs.d"), path, Content{}); err != nil {
 			return err
 		}
 	}

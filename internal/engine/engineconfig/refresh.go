@@ -25,7 +25,7 @@ type savedSettings struct {
 	SkipsHub     bool     `json:"skips_hub,omitempty"`
 	// Docker holds the facts about dockerd that its files do not show. It is nil for other engines.
 	Docker *dockerInfo `json:"docker,omitempty"`
-	// DockerFiles is the checksum of Docker's files after the last setup or refresh. See dockerChecksum.
+	// DockerFiles is the checksum of Docker's files when a refresh last found nothing to do.
 	DockerFiles string `json:"docker_files,omitempty"`
 	// Checksums holds the checksum of each derived file as setup or Refresh left it. It omits missing files.
 	Checksums map[string]string `json:"checksums"`
@@ -52,7 +52,6 @@ func (e Engine) currentSettings(ctx context.Context, m Mirror) (*savedSettings, 
 			return nil, err
 		}
 		s.Docker = info.withoutFileSettings(e)
-		s.DockerFiles = dockerChecksum(e)
 	}
 
 	changes, err := s.plan(ctx, e)
@@ -136,8 +135,15 @@ func (s *savedSettings) plan(ctx context.Context, e Engine) ([]Change, error) {
 func (e Engine) Refresh(ctx context.Context) ([]Change, error) {
 	r, _, err := e.readRecord()
 	s := r.Settings
-	if err != nil || s == nil || (s.Docker != nil && s.DockerFiles == dockerChecksum(e)) {
+	if err != nil || s == nil {
 		return nil, err
+	}
+
+	dockerFiles := ""
+	if s.Docker != nil {
+		if dockerFiles = dockerChecksum(e); dockerFiles == s.DockerFiles {
+			return nil, nil
+		}
 	}
 
 	changes, err := s.plan(ctx, e)
@@ -161,8 +167,9 @@ func (e Engine) Refresh(ctx context.Context) ([]Change, error) {
 	for _, c := range written {
 		s.Checksums[c.Path] = checksum(c.After)
 	}
-	if s.Docker != nil && err == nil {
-		s.DockerFiles = dockerChecksum(e)
+	s.DockerFiles = ""
+	if len(changes) == 0 {
+		s.DockerFiles = dockerFiles
 	}
 
 	err = errors.Join(err, e.updateRecord(func(r *record) { r.Settings = s }))

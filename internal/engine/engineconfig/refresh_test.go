@@ -144,3 +144,18 @@ func TestRefreshKeepsOperatorsEdits(t *testing.T) {
 		checkEtcFiles(t, e, "after a refresh that follows an edit of "+c.file, before)
 	}
 }
+
+func TestRefreshFollowsChangeDuringSetup(t *testing.T) {
+	e := packagedHost(t, "docker", localhostLine)
+	changes, err := e.Plan(t.Context(), hosting)
+	must(t, err)
+	editFile(t, filepath.Join(dockerHostsDir(e), "ghcr.io/ca.crt"), "", "a certificate")
+	_, err = e.Apply(t.Context(), hosting, changes)
+	must(t, err)
+
+	refresh(t, e)
+
+	if got := textOf(t, dockerHostsDir(e), "ghcr.io", hostsFile); !strings.Contains(got, "ca.crt") {
+		t.Errorf("hosts.toml = %q; want it to list the certificate that was added during setup", got)
+	}
+}

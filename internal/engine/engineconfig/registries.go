@@ -70,6 +70,12 @@ func planRegistries(_ context.Context, e Engine, m Mirror) ([]Change, error) {
 		return nil, err
 	}
 
+	r, _, err := e.readRecord()
+	if err != nil {
+		return nil, err
+	}
+	blocked := files.blockedFallbacks(r)
+
 	// The certificate comes first, because the mirrors need it.
 	var changes changeList
 	address := e.podmanAddress(m)
@@ -89,6 +95,11 @@ func planRegistries(_ context.Context, e Engine, m Mirror) ([]Change, error) {
 		derived := files.entriesWithNode(e, registry, address, m)
 		if len(derived) == 0 {
 			continue
+		}
+		for _, entry := range derived {
+			if slices.Contains(blocked, entry.Location()) || slices.Contains(blocked, registry) {
+				entry["blocked"] = true
+			}
 		}
 		entries = append(entries, derived...)
 		mirrored = append(mirrored, registry)
@@ -132,14 +143,23 @@ func (f podmanFiles) entriesWithNode(e Engine, registry, address string, m Mirro
 			"insecure": true, // pins must still apply if the node loses its certificate
 		}
 		others := slices.DeleteFunc(own.Mirrors(), func(t registriesconf.Entry) bool { return m.isInURL(t.Location()) })
-		entry := own.WithMirrors(prefix, append([]registriesconf.Entry{node}, others...)...)
-
-		if f.mirrored[prefix].IsBlocked() || f.mirrored[registry].IsBlocked() {
-			entry["blocked"] = true // the operator has edited the drop-in to prevent direct pulls
-		}
-		entries = append(entries, entry)
+		entries = append(entries, own.WithMirrors(prefix, node, others...))
 	}
 	return entries
+}
+
+// blockedFallbacks returns the sorted prefixes for which the operator has edited the drop-in to prevent direct pulls.
+func (f podmanFiles) blockedFallbacks(r record) []string {
+	blocked := slices.DeleteFunc(slices.Clone(r.BlockedFallbacks), func(prefix string) bool {
+		return f.mirrored[prefix] != nil // the file decides
+	})
+	for prefix, entry := range f.mirrored {
+		if entry.IsBlocked() {
+			blocked = append(blocked, prefix)
+		}
+	}
+	slices.Sort(blocked)
+	return blocked
 }
 
 // knownAddresses returns the registries that the engine is known to use, and the usual ports of host unless it is a
@@ -229,6 +249,6 @@ func undoRegistries(e Engine, r record) ([]Change, error) {
 	}
 
 	changes := changeList(slices.Concat(own, derived, others))
-	err = changes.setPodmanTrust(e, "")
+	err = changes.removePodmanTrust(e, "*")
 	return changes, err
 }

@@ -249,6 +249,12 @@ func TestPodmanSetupKeepsBlockedFallback(t *testing.T) {
 	editFile(t, dropInOf(e), "[[registry]]\n", "[[registry]]\nblocked = true\n")
 	apply(t, e, mirror)
 
+	// The entry disappears while the registry has another mirror.
+	editFile(t, e.dropIn("a.conf"), "", "[[registry]]\nlocation = 'docker.io'\nmirror = [{location = 'a.test'}]")
+	refresh(t, e)
+	must(t, os.Remove(e.dropIn("a.conf")))
+	refresh(t, e)
+
 	for prefix, want := range map[string]bool{"docker.io": true, "docker.io:443": true, "ghcr.io": false} {
 		if got := podmanFilesOf(t, e).effective[prefix].IsBlocked(); got != want {
 			t.Errorf("%s is blocked = %t; want %t", prefix, got, want)

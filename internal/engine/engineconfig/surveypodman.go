@@ -31,13 +31,14 @@ func (v surveyor) registries(e Engine) (c imageapi.Coverage) {
 }
 
 // setupSkippedHub reports whether setup wrote the drop-in without Docker Hub, as it does if a policy requires GPG
-// signatures. The engine then has no Docker Hub mirror to lose. If the operator's own mirror or redirect has taken the
+// signatures. The engine then has no Docker Hub mirror to lose. If the operator's own entry has taken the
 // node's place, the mirror counts as lost.
 func (v surveyor) setupSkippedHub(e Engine) bool {
 	file, _ := v.read(dropInOf(e))
 	files, _ := v.podmanFiles(e) // registries reports errors as unknown coverage
 	hub, _ := files.operators.For(oci.DockerHub)
-	isReplaced := len(hub.Mirrors()) > 0 || hub.Redirects(oci.DockerHub)
+	newer, _ := files.podman6Entry(oci.DockerHub)
+	isReplaced := len(hub.Mirrors()) > 0 || hub.Redirects(oci.DockerHub) || newer != nil
 	return dropInComment.MatchString(file.Text) && files.mirrored[oci.DockerHub] == nil && !isReplaced
 }
 

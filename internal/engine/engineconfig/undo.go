@@ -28,6 +28,9 @@ type record struct {
 	Directories []string `json:"directories"`
 	// KeptMirrors lists the URLs of the existing mirrors whose registries the last setup skipped.
 	KeptMirrors []string `json:"kept_mirrors,omitempty"`
+	// BlockedFallbacks lists the entries to which the operator has added "blocked" in Podman's drop-in. It outlasts the
+	// entries themselves.
+	BlockedFallbacks []string `json:"blocked_fallbacks,omitempty"`
 	// Settings holds what Refresh needs. It is nil until a setup has succeeded.
 	Settings *savedSettings `json:"settings,omitempty"`
 }
@@ -112,6 +115,9 @@ func (e Engine) completeRecord(ctx context.Context, m Mirror) error {
 
 	return e.updateRecord(func(r *record) {
 		r.Settings = settings
+		if files, err := localFiles().podmanFiles(e); err == nil && e.UsesRegistriesConf() {
+			r.BlockedFallbacks = files.blockedFallbacks(*r)
+		}
 		r.KeptMirrors = slices.Compact(slices.Sorted(slices.Values(m.keptMirrors)))
 		r.Mirrors = slices.DeleteFunc(r.Mirrors, func(address string) bool {
 			return !m.isAt(address) && !e.mayListMirror(address, r.Originals)

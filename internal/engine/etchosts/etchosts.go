@@ -6,6 +6,7 @@ package etchosts
 
 import (
 	"errors"
+	"io"
 	"os"
 	"slices"
 	"strings"
@@ -43,24 +44,36 @@ func Without(text, line string) string {
 	return strings.Join(lines, "\n")
 }
 
-// Write changes the text of an existing file from before to after. It does not replace the file, which may be a mount
-// point or have an SELinux label. The file is never empty meanwhile, and an added line preserves concurrent edits.
+// Write removes from an existing file the lines that only before has, and adds those that only after has. It preserves
+// any edits since before was read. It does not replace the file, which may be a mount point or have an SELinux label,
+// and the file is never empty meanwhile.
 func Write(path, before, after string) error {
-	flags := os.O_WRONLY
-	added, isAppend := strings.CutPrefix(after, before)
-	if isAppend {
-		flags |= os.O_APPEND
-		after = added
-	}
-
-	f, err := os.OpenFile(path, flags, 0)
+	f, err := os.OpenFile(path, os.O_RDWR, 0)
 	if err != nil {
 		return err
 	}
+	current, err := io.ReadAll(f)
+	if err != nil {
+		return errors.Join(err, f.Close())
+	}
 
-	_, err = f.WriteString(after)
-	if err == nil && !isAppend {
-		err = f.Truncate(int64(len(after)))
+	text := string(current)
+	for _, line := range linesOnlyIn(before, after) {
+		text = Without(text, line)
+	}
+	for _, line := range linesOnlyIn(after, before) {
+		text = With(text, line)
+	}
+
+	if _, err = f.WriteAt([]byte(text), 0); err == nil && len(text) < len(current) {
+		err = f.Truncate(int64(len(text)))
 	}
 	return errors.Join(err, f.Sync(), f.Close())
+}
+
+func linesOnlyIn(text, other string) []string {
+	others := strings.Split(other, "\n")
+	return slices.DeleteFunc(strings.Split(text, "\n"), func(line string) bool {
+		return line == "" || slices.Contains(others, line)
+	})
 }

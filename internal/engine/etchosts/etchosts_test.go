@@ -57,7 +57,7 @@ func TestWriteKeepsFileAndConcurrentEdit(t *testing.T) {
 
 	for _, step := range []struct{ before, after, want string }{
 		{"a\n", "a\nb\n", "a\nconcurrent\nb\n"},
-		{"a\nconcurrent\nb\n", "a\nb\n", "a\nb\n"},
+		{"a\nb\n", "a\n", "a\nconcurrent\n"},
 	} {
 		err := etchosts.Write(path, step.before, step.after)
 		if got, _ := os.ReadFile(path + ".link"); err != nil || string(got) != step.want {

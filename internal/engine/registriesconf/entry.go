@@ -57,18 +57,37 @@ func (e Entry) Mirrors() (mirrors []Entry) {
 // FirstSource returns the location that the engine tries first.
 func (e Entry) FirstSource() string { return append(e.Mirrors(), e)[0].Location() }
 
-// WithMirrors returns a copy of the entry that applies to prefix, pulls from it, and has exactly the given mirrors.
-func (e Entry) WithMirrors(prefix string, mirrors ...Entry) Entry {
+// WithMirrors returns a copy of the entry that applies to prefix, pulls from it, and has exactly the given mirrors. If
+// the entry restricts its mirrors to pulls by digest, the copy restricts all but the first.
+func (e Entry) WithMirrors(prefix string, first Entry, others ...Entry) Entry {
 	derived := Entry{}
 	maps.Copy(derived, e)
 	derived["prefix"] = prefix
 	derived["location"] = prefix
 
-	delete(derived, "mirror")
-	if len(mirrors) > 0 {
-		derived["mirror"] = mirrors
+	const digestOnly = "mirror-by-digest-only"
+	mirrors := []Entry{first}
+	for _, mirror := range others {
+		if e[digestOnly] == true {
+			mirror = maps.Clone(mirror)
+			mirror["pull-from-mirror"] = "digest-only"
+		}
+		mirrors = append(mirrors, mirror)
 	}
+
+	delete(derived, digestOnly)
+	derived["mirror"] = mirrors
 	return derived
+}
+
+// IsPlain reports whether the entry for prefix sets nothing, so that replacing it loses nothing.
+func (e Entry) IsPlain(prefix string) bool {
+	for key := range e {
+		if key != "prefix" && key != "location" {
+			return false
+		}
+	}
+	return !e.Redirects(prefix)
 }
 
 // Entries maps prefixes to their entries.

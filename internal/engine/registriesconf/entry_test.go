@@ -68,6 +68,17 @@ func TestWithMirrorsKeepsUnknownKeys(t *testing.T) {
 	}
 }
 
+// A mirror that is used only for digests would not apply pins.
+func TestWithMirrorsUsesFirstForTags(t *testing.T) {
+	entry := parse(t, "[[registry]]\nlocation = 'a.test'\nmirror-by-digest-only = true\nmirror = [{location = 'b'}]")
+	derived := entry["a.test"].WithMirrors("a.test", registriesconf.Entry{}, entry["a.test"].Mirrors()...)
+
+	mirrors := derived.Mirrors()
+	if derived["mirror-by-digest-only"] != nil || len(mirrors[0]) > 0 || mirrors[1]["pull-from-mirror"] != "digest-only" {
+		t.Errorf("WithMirrors = %v; want only the second mirror restricted to digests", derived)
+	}
+}
+
 func FuzzParse(f *testing.F) {
 	f.Add(config)
 	f.Add("registry = [{location = 1, mirror = 2}]")
@@ -76,7 +87,7 @@ func FuzzParse(f *testing.F) {
 		entries, _ := registriesconf.Parse(text)
 		var derived []registriesconf.Entry
 		for prefix, entry := range entries {
-			derived = append(derived, entry.WithMirrors(prefix, entry.Mirrors()...))
+			derived = append(derived, entry.WithMirrors(prefix, registriesconf.Entry{}, entry.Mirrors()...))
 		}
 
 		formatted, err := registriesconf.Format(derived)
