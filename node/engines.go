@@ -54,7 +54,7 @@ func (n *Node) addSurvey(s *adminapi.NodeStatus) {
 	s.Coverage = survey.Engines
 	s.ProxyProblem = survey.ProxyProblem
 	s.OverrideProblem = survey.OverrideProblem
-	s.SetupProblem = survey.SetupProblem
+	s.SetupProblem = cmp.Or(survey.SetupProblem, survey.PinProblem(n.pinnedRepositories()))
 	s.SetupNotice = cmp.Or(survey.SetupNotice, n.plainLogins.notice(n.cfg.Hosted.Prefix))
 	s.CertificateProblem = n.certificateProblem()
 
@@ -83,8 +83,8 @@ func (n *Node) lacksEngine() bool {
 // repair the configuration, because whatever overwrote it would do so again.
 func (n *Node) lacksMirror() bool {
 	var pinned []string
-	for _, pin := range n.pins.KnownPins() {
-		pinned = append(pinned, pin.Name.Repository.Upstream)
+	for _, repo := range n.pinnedRepositories() {
+		pinned = append(pinned, repo.Upstream)
 	}
 
 	survey := n.surveyEngines(pinned...)
@@ -94,6 +94,13 @@ func (n *Node) lacksMirror() bool {
 
 	const trustedFor = 24 * time.Hour // a request this recent shows that an engine uses the mirror
 	return survey.IsUnconfigured() && time.Since(n.pulls.LastRequest()) > trustedFor
+}
+
+func (n *Node) pinnedRepositories() (repos []oci.Repository) {
+	for _, pin := range n.pins.KnownPins() {
+		repos = append(repos, pin.Name.Repository)
+	}
+	return repos
 }
 
 // certificateProblem describes a certificate that no longer matches the engine's hosts.toml files, or returns "".

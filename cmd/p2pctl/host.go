@@ -121,7 +121,7 @@ func newSetup(a *app) *cobra.Command {
 
 			name := strings.Join(args, "")
 			if name == "" && o.hosted && len(o.registries) == 0 {
-				return a.setUpAllHosted(ctx, o)
+				return o.withAdvice("setup", a.setUpAllHosted(ctx, o))
 			}
 			return o.withAdvice(name, a.setup(ctx, name, o))
 		}),
@@ -440,10 +440,12 @@ func routesText(routes []engineconfig.Route, listed []string) string {
 func (a *app) setUp(ctx context.Context, name string, plan setupPlan, dryRun bool) error {
 	a.describe(plan, dryRun)
 	if dryRun {
-		return cmp.Or(a.print(plan.result(name), plural(len(plan.changes), "file")+" would change.\n"), plan.failure)
+		return cmp.Or(a.print(plan.result(name), plan.dryRunSummary()), plan.failure)
 	}
 	return a.applyPlan(ctx, name, plan)
 }
+
+func (p setupPlan) dryRunSummary() string { return plural(len(p.changes), "file") + " would change.\n" }
 
 // result returns the JSON output that describes the plan before it is applied.
 func (p setupPlan) result(name string) setupResult {
@@ -497,15 +499,25 @@ func changedFiles(changes []engineconfig.Change) (entries []string) {
 	return entries
 }
 
-// applyPlan asks the plan's question, applies the plan and prints the result.
+// applyPlan runs the plan and prints its result.
 func (a *app) applyPlan(ctx context.Context, name string, plan setupPlan) error {
+	result, text, err := a.runPlan(ctx, name, plan)
+	if text == "" {
+		return err
+	}
+	return cmp.Or(a.print(result, text), err)
+}
+
+// runPlan asks the plan's question, and applies the plan. It returns the result in both output formats. The text is ""
+// if the plan was not applied.
+func (a *app) runPlan(ctx context.Context, name string, plan setupPlan) (_ setupResult, text string, _ error) {
 	if plan.question != "" {
 		if err := a.confirm(ctx, plan.question); err != nil {
-			return err
+			return setupResult{}, "", err
 		}
 	}
 	if err := plan.apply(ctx, plan.changes); err != nil {
-		return err
+		return setupResult{}, "", err
 	}
 
 	result := plan.result(name)
@@ -521,7 +533,7 @@ func (a *app) applyPlan(ctx context.Context, name string, plan setupPlan) error 
 	if plan.failure == nil {
 		summary += " " + plan.done
 	}
-	return cmp.Or(a.print(result, routesText(result.Registries, plan.listed)+summary+"\n"), plan.failure)
+	return result, routesText(result.Registries, plan.listed) + summary + "\n", plan.failure
 }
 
 // mirror returns the mirror settings for setup. It uses the command-line settings if --mirror was specified, and

@@ -3,7 +3,6 @@ package main
 import (
 	"cmp"
 	"context"
-	"errors"
 	"fmt"
 	"slices"
 
@@ -14,72 +13,82 @@ import (
 // needs the name in /etc/hosts, it adds the name for other clients. With --undo, it covers engines that are no longer
 // installed too.
 func (a *app) setUpAllHosted(ctx context.Context, o setupOptions) error {
+	others := engineconfig.OtherClients()
+	if o.proxy || o.containers {
+		return usageError("--proxy and --containers need an engine, as in p2pctl setup docker")
+	}
+	if o.undo {
+		plan, err := hostedUndo(append(engineconfig.Engines(), others)...)
+		if err != nil {
+			return err
+		}
+		return a.setUp(ctx, "", plan, o.dryRun)
+	}
+
+	if _, err := a.mirror(ctx, o.given); err != nil { // report this once, rather than for each engine
+		return err
+	}
 	engines, err := selectEngines(nil)
 	if err != nil {
 		return err
 	}
-	if o.undo {
-		engines = slices.DeleteFunc(engineconfig.Engines(), func(e engineconfig.Engine) bool { return e.Name == "crio" })
-	}
 
-	var plans []setupPlan
-	var failures []error // keep going, so that the remaining engines are set up
-	step := func(name string, plan setupPlan, err error) {
-		if err == nil {
-			plans = append(plans, plan)
-			err = a.setUpStep(ctx, name, plan, o)
-		}
-		if err != nil {
-			failures = append(failures, fmt.Errorf("%s: %w", name, o.withAdvice(name, err)))
-		}
-	}
-
+	steps := hostedSteps{app: a, dryRun: o.dryRun, result: setupResult{Document: header}}
 	for _, e := range engines {
 		plan, err := a.planSetup(ctx, e.Name, o)
-		step(e.Name, plan, err)
+		steps.run(ctx, e.Name, plan, err)
 	}
 
-	if others := engineconfig.OtherClients(); o.undo {
-		plan, err := hostedUndo(others)
-		step(others.Name, plan, err)
-	} else if !slices.ContainsFunc(engines, engineconfig.Engine.ResolvesHostedPrefix) {
+	if !slices.ContainsFunc(engines, engineconfig.Engine.ResolvesHostedPrefix) {
 		if plan, err := a.nameSetup(ctx, others); err != nil && len(engines) > 0 { // the engines work without the name
 			a.inform("clients such as crane were not set up, because %v", err)
 		} else {
-			step(others.Name, plan, err)
+			steps.run(ctx, others.Name, plan, err)
 		}
 	}
-
-	return cmp.Or(errors.Join(failures...), a.printSteps(plans, o))
+	return cmp.Or(a.print(steps.result, ""), steps.failure)
 }
 
-// setUpStep applies one of several plans. In JSON mode, and for an undo without changes, it prints no result.
-func (a *app) setUpStep(ctx context.Context, name string, plan setupPlan, o setupOptions) error {
-	if o.undo && len(plan.changes) == 0 {
-		return nil
-	}
-
-	step := *a
-	if a.output == "json" {
-		step.stdout = a.stderr
-		step.output = "table"
-	}
-	return step.setUp(ctx, name, plan, o.dryRun)
+// hostedSteps applies one plan for each engine, and combines their results. It continues after a failure.
+type hostedSteps struct {
+	*app
+	dryRun  bool
+	result  setupResult
+	failure error
 }
 
-// printSteps prints what setUpStep has omitted.
-func (a *app) printSteps(plans []setupPlan, o setupOptions) error {
-	var all setupPlan
-	for _, plan := range plans {
-		all = plan.after(all)
+// run applies a plan, unless err reports that it could not be made.
+func (s *hostedSteps) run(ctx context.Context, name string, plan setupPlan, err error) {
+	if err == nil {
+		s.say(name + ":\n")
+		s.describe(plan, s.dryRun)
+
+		result, text := plan.result(name), plan.dryRunSummary()
+		if err = plan.failure; !s.dryRun {
+			result, text, err = s.runPlan(ctx, name, plan)
+		}
+		s.say(text)
+
+		s.result.Changed = s.result.Changed || result.Changed
+		s.result.Diff += result.Diff
+		s.result.Effects = append(s.result.Effects, result.Effects...)
+		s.result.Registries = append(s.result.Registries, result.Registries...)
+		s.result.Addresses = append(s.result.Addresses, result.Addresses...)
 	}
 
-	result := all.result("")
-	result.Changed = len(all.changes) > 0 && !o.dryRun
-	if o.undo && len(all.changes) == 0 {
-		return a.print(result, "0 files changed. This host is not set up for hosted images.\n")
+	switch {
+	case err == nil:
+	case s.failure == nil:
+		s.failure = fmt.Errorf("%s: %w", name, err)
+	default:
+		s.failure = fmt.Errorf("%w; %s: %w", s.failure, name, err)
 	}
-	return a.print(result, "")
+}
+
+func (s *hostedSteps) say(text string) {
+	if s.output != "json" {
+		_, _ = fmt.Fprint(s.stdout, text)
+	}
 }
 
 // nameSetup returns a plan that adds the farm's name to /etc/hosts, and installs the node's certificate for clients.
@@ -97,18 +106,17 @@ func (a *app) nameSetup(ctx context.Context, clients engineconfig.Engine) (setup
 			m.HostedAddress(), engineconfig.HostedCertificateFile),
 		apply: func(ctx context.Context, changes []engineconfig.Change) error {
 			defer engineconfig.StartRefreshes(ctx)
-			return clients.WriteHosted(ctx, changes)
+			return engineconfig.WriteHosted(ctx, changes)
 		},
 	}
 	plan.changes, err = clients.PlanName(ctx, m)
 	return plan, err
 }
 
-// hostedUndo returns a plan that removes the engine's settings for hosted images, but keeps the mirror.
-func hostedUndo(e engineconfig.Engine) (setupPlan, error) {
-	changes, err := e.PlanHostedUndo()
-	plan := setupPlan{changes: changes, apply: e.WriteHosted, done: "Hosted images are not set up for " + e.Name + "."}
-	return withManualReload(plan, e), err
+// hostedUndo returns a plan that removes the engines' settings for hosted images, but keeps their mirrors.
+func hostedUndo(engines ...engineconfig.Engine) (setupPlan, error) {
+	changes, err := engineconfig.PlanHostedUndo(engines...)
+	return setupPlan{changes: changes, apply: engineconfig.WriteHosted, done: "The --hosted option is now off."}, err
 }
 
 // checkHosted returns the engine with which to plan its setup. If hosted images cannot be set up, it records the reason
@@ -119,7 +127,7 @@ func (p *setupPlan) checkHosted(ctx context.Context, e engineconfig.Engine, m en
 	}
 
 	if err := e.CheckHosted(ctx, m); err != nil {
-		p.failure = errors.Join(p.failure, fmt.Errorf("hosted images were not set up, because %w", err))
+		p.failure = cmp.Or(p.failure, fmt.Errorf("hosted images were not set up, because %w", err))
 		e.Hosted = false
 	}
 	return e

@@ -469,14 +469,14 @@ func (o joinOptions) stepsFor(e engineconfig.Engine) []setupOptions {
 	mirror := setupOptions{yes: o.yes, reload: o.reload, wait: o.wait}
 	fastStart := mirror
 	mirror.containers = o.containers
-	mirror.hosted = o.hosted && (!o.proxy || e.Name != "docker") // the proxy provides hosted images itself
+	mirror.hosted = o.hosted && (!o.proxy || e.Name != "docker") // the name would be unsafe with the proxy
 	fastStart.fastStart = true
 	fastStart.originals = o.originals
 
 	steps := []setupOptions{mirror}
 	if o.proxy && e.Name == "docker" {
 		steps[0].omitRoutes = true // the proxy changes them
-		steps = append(steps, setupOptions{proxy: true, yes: o.yes, wait: o.wait})
+		steps = append(steps, setupOptions{proxy: true, hosted: o.hosted, yes: o.yes, wait: o.wait})
 	}
 	if _, supportsFastStart := e.FastStart(); supportsFastStart && o.fastStart {
 		steps = append(steps, fastStart)

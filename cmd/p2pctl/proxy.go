@@ -37,7 +37,7 @@ func (a *app) proxySetup(
 			apply:    func(ctx context.Context, _ []engineconfig.Change) error { return e.UndoProxy(ctx, proxy) },
 			effects:  proxy.Effects,
 			question: question(proxy),
-			done:     "The proxy is off.",
+			done:     "The proxy is off. If Docker uses hosted images, run sudo p2pctl setup --hosted.",
 		}, err
 	}
 
@@ -73,6 +73,10 @@ func (a *app) proxySetup(
 	var routes []engineconfig.Route
 	plan.changes = slices.Concat(proxy.Changes, mirror)
 	plan.effects = proxy.Effects
+	if e.LosesNameWithProxy(m) {
+		plan.effects = append(plan.effects, m.HostedPrefix+" will be removed from /etc/hosts, so clients other than "+
+			"Docker and containerd will lose access to hosted images. See "+docsPage("hosted.md#docker")+".")
+	}
 	plan.restarts = proxy.RestartsDocker
 	plan.question = question(proxy)
 	plan.done = "docker now pulls through the proxy."

@@ -176,7 +176,7 @@ func checkRegistryTLS(ctx context.Context, text string) error {
 func checkDefaultConfigPath(ctx context.Context, e Engine) error {
 	dockerDir := filepath.Join(filepath.Dir(e.Dir), "docker", "certs.d")
 	certificates, _ := filepath.Glob(filepath.Join(dockerDir, "*", "*.c*rt"))
-	if len(certificates) == 0 {
+	if certificates = slices.DeleteFunc(certificates, isCertificateCopy); len(certificates) == 0 {
 		return nil
 	}
 

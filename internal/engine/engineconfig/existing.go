@@ -120,7 +120,7 @@ func (e Engine) existingMirror(
 
 // Keeping returns a copy of m that skips the mirror's registry, so that the engine continues to use the mirror.
 func (m Mirror) Keeping(x ExistingMirror) Mirror {
-	m.keptMirrors = append(slices.Clone(m.keptMirrors), x.URL)
+	m.kept = append(slices.Clone(m.kept), x)
 	return m.Skip(x.Registry)
 }
 

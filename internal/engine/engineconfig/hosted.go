@@ -24,7 +24,7 @@ const hostedHeader = copyHeader + "# p2pctl setup --hosted --undo removes it.\n"
 func isHostedFile(file Content) bool { return strings.HasPrefix(file.Text, hostedHeader) }
 
 // OtherClients returns an Engine that stands for clients such as crane, which need only the name in /etc/hosts and the
-// node's certificate. It supports only CheckHosted, PlanName and PlanHostedUndo.
+// node's certificate. Use it only for hosted images.
 func OtherClients() Engine { return Engine{Name: "other clients", Dir: hostedDir, Hosted: true} }
 
 // ResolvesHostedPrefix reports whether the engine finds the node through /etc/hosts.
@@ -59,13 +59,13 @@ func (e Engine) PlanName(ctx context.Context, m Mirror) ([]Change, error) {
 // planHosted adds the changes that set the engine up for hosted images, if e.Hosted is set or an earlier setup has
 // done so for the same prefix. The node chooses the prefix, so a new prefix needs the operator's consent again.
 func (l *changeList) planHosted(ctx context.Context, e Engine, m Mirror) error {
-	name, err := localFiles().hostedName(e)
+	name, err := l.hostedName(e)
 	if err != nil {
 		return err
 	}
 
 	isKept := name.lists(e) && name.Prefix == m.HostedPrefix
-	if (!e.Hosted && !isKept) || e.ProxiesHosted() {
+	if !e.Hosted && !isKept {
 		return l.undoHosted(e)
 	}
 
@@ -80,27 +80,28 @@ func (l *changeList) planHosted(ctx context.Context, e Engine, m Mirror) error {
 	return l.addToName(ctx, e, m, name)
 }
 
-// PlanHostedUndo returns the changes that remove the engine's settings for hosted images, and keep its mirror. It needs
-// neither the node nor the engine. Pass the changes to WriteHosted.
-func (e Engine) PlanHostedUndo() ([]Change, error) {
+// PlanHostedUndo returns the changes that remove the engines' settings for hosted images, and keep their mirrors. It
+// needs neither the node nor the engines. Pass the changes to WriteHosted.
+func PlanHostedUndo(engines ...Engine) ([]Change, error) {
 	var changes changeList
-	if err := changes.undoHosted(e); err != nil {
-		return nil, err
+	for _, e := range engines {
+		if err := errors.Join(changes.undoHosted(e), changes.removeUnusedCertificate(e)); err != nil {
+			return nil, err
+		}
 	}
-	err := changes.removeUnusedCertificate(e)
-	return changes.effective(), err
+	return changes.effective(), nil
 }
 
 // WriteHosted applies the result of PlanName or PlanHostedUndo.
-func (e Engine) WriteHosted(ctx context.Context, changes []Change) error {
+func WriteHosted(ctx context.Context, changes []Change) error {
 	if _, err := writeAll(changes); err != nil || !needReload(changes) {
 		return err
 	}
-	return e.reload(ctx)
+	return reloadActiveCRIO(ctx) // only the drop-in needs a reload
 }
 
 func (l *changeList) undoHosted(e Engine) error {
-	name, err := localFiles().hostedName(e)
+	name, err := l.hostedName(e)
 	if err != nil {
 		return err
 	}

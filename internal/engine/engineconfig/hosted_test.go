@@ -11,6 +11,7 @@ import (
 	"testing"
 
 	"github.com/pullonce/pullonce/internal/engine/etchosts"
+	"github.com/pullonce/pullonce/internal/oci"
 )
 
 var hosting = Mirror{Address: mirror.Address, Upstreams: mirror.Upstreams, HostedPrefix: "farm.internal"}
@@ -126,9 +127,9 @@ func TestHostedUndoKeepsMirror(t *testing.T) {
 		before := etcFiles(t, e)
 		apply(t, hosted(e), hosting)
 
-		changes, err := e.PlanHostedUndo()
+		changes, err := PlanHostedUndo(e)
 		must(t, err)
-		must(t, e.WriteHosted(t.Context(), changes))
+		must(t, WriteHosted(t.Context(), changes))
 		refresh(t, e)
 
 		checkEtcFiles(t, e, "after undoing --hosted", before)
@@ -267,6 +268,34 @@ func TestNameReturnsOnlyAfterBoot(t *testing.T) {
 		got := textOf(t, e.etcPath(etchosts.Path))
 		if err != nil || strings.Contains(got, "\n127.0.0.1 farm.internal #") != c.want {
 			t.Errorf("%s: /etc/hosts = %q, %v; want setup's line: %t", name, got, err, c.want)
+		}
+	}
+}
+
+func TestHostedUndoPlansAllEnginesTogether(t *testing.T) {
+	docker := packagedHost(t, "docker", localhostLine)
+	podman := engineBeside(t, docker, "podman")
+	apply(t, docker, hosting)
+	apply(t, podman, hosting)
+	before := etcFiles(t, docker)
+	apply(t, hosted(docker), hosting)
+	apply(t, hosted(podman), hosting)
+
+	changes, err := PlanHostedUndo(docker, podman)
+	must(t, err)
+	must(t, WriteHosted(t.Context(), changes))
+
+	checkEtcFiles(t, docker, "after undoing --hosted", before)
+}
+
+func TestSurveyReportsIgnoredPins(t *testing.T) {
+	const mirrored = "[[registry]]\nlocation = 'quay.io'\nmirror = [{location = 'a.test'}]"
+	files := afterSetup(t, "podman", "usr/bin/podman").with("etc/containers/registries.conf.d/zzz.conf", mirrored)
+	s := SurveyHost(files.fs(), surveyed)
+
+	for upstream, want := range map[string]bool{"quay.io": true, "docker.io": false} {
+		if got := s.PinProblem([]oci.Repository{{Upstream: upstream, Path: "team/app"}}); (got != "") != want {
+			t.Errorf("PinProblem for %s = %q; want a problem: %t", upstream, got, want)
 		}
 	}
 }

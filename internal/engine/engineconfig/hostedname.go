@@ -47,21 +47,39 @@ func (e Engine) hostedNamePath() string { return filepath.Join(e.etcPath(hostedD
 // hostedName reads the file that is beside the engine's directory. A missing file yields the zero value.
 func (v surveyor) hostedName(e Engine) (n hostedName, err error) {
 	file, err := v.read(e.hostedNamePath())
-	if err != nil || !file.Exists {
+	if err != nil {
 		return n, err
 	}
+	n, err = parseHostedName(file)
+	return n, inFile(e.hostedNamePath(), err)
+}
 
+// hostedName returns the record as it will be after the changes in l.
+func (l *changeList) hostedName(e Engine) (hostedName, error) {
+	if at := slices.IndexFunc(*l, func(c Change) bool { return c.Path == e.hostedNamePath() }); at >= 0 {
+		return parseHostedName((*l)[at].After)
+	}
+	return localFiles().hostedName(e)
+}
+
+func parseHostedName(file Content) (n hostedName, err error) {
+	if !file.Exists {
+		return n, nil
+	}
 	err = json.Unmarshal([]byte(file.Text), &n)
-	return n, inFile(e.hostedNamePath(), cmp.Or(err, n.mirror().Validate()))
+	return n, cmp.Or(err, n.mirror().Validate())
 }
 
 func (n hostedName) mirror() Mirror { return Mirror{Address: n.Address, HostedPrefix: n.Prefix} }
 
 func (n hostedName) lists(e Engine) bool { return slices.Contains(n.Clients, filepath.Base(e.Dir)) }
 
-// needsLine reports whether any client resolves the prefix. containerd finds the node through hosts.toml.
-func (n hostedName) needsLine() bool {
-	return slices.ContainsFunc(n.Clients, func(client string) bool { return client != "containerd" })
+// needsLine reports whether any client, apart from the given ones, resolves the prefix. containerd finds the node
+// through hosts.toml.
+func (n hostedName) needsLine(except ...string) bool {
+	return slices.ContainsFunc(n.Clients, func(client string) bool {
+		return client != "containerd" && !slices.Contains(except, client)
+	})
 }
 
 func (n hostedName) line() string {
@@ -225,6 +243,13 @@ func (l *changeList) setName(e Engine, old, next hostedName, wantsLine func(hasL
 	}
 	raw, err := json.MarshalIndent(next, "", "  ")
 	return errors.Join(err, l.set("", e.hostedNamePath(), Content{string(raw) + "\n", true}))
+}
+
+// LosesNameWithProxy reports whether a client other than Docker depends on setup's line in /etc/hosts, which the
+// registry proxy makes unsafe.
+func (e Engine) LosesNameWithProxy(m Mirror) bool {
+	name, _ := localFiles().hostedName(e) // Plan reports an invalid file
+	return name.needsLine("docker") && len(e.hostsAddresses(m.HostedPrefix)) > len(e.operatorsAddresses(m))
 }
 
 // RefreshName removes setup's line from /etc/hosts if it has become unsafe, and returns the changes that it made.

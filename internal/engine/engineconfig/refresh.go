@@ -8,6 +8,7 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
+	"strings"
 
 	"golang.org/x/sys/unix"
 
@@ -45,6 +46,12 @@ func (e Engine) currentSettings(ctx context.Context, m Mirror) (*savedSettings, 
 		LacksTLS:     m.LacksTLS,
 		SkipsHub:     m.skipsDockerHub,
 		Checksums:    map[string]string{},
+	}
+	for _, x := range m.kept { // a refresh adds the node once the mirror is gone, unless that needs daemon.json
+		isDockerHub := e.Name == "docker" && x.Registry == oci.DockerHub
+		if !isDockerHub && !strings.Contains(x.Registry, "/") {
+			s.Registries = append(s.Registries, x.Registry)
+		}
 	}
 	if e.Name == "docker" {
 		info, err := e.queryDocker(ctx, e)

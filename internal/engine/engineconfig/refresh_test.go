@@ -159,3 +159,18 @@ func TestRefreshFollowsChangeDuringSetup(t *testing.T) {
 		t.Errorf("hosts.toml = %q; want it to list the certificate that was added during setup", got)
 	}
 }
+
+func TestRefreshAddsNodeOnceKeptMirrorIsGone(t *testing.T) {
+	e := packagedHost(t, "podman", localhostLine)
+	editFile(t, e.dropIn("a.conf"), "", "[[registry]]\nlocation = 'ghcr.io'\nmirror = [{location = 'a.test'}]")
+	apply(t, e, hosting.Keeping(ExistingMirror{Registry: "ghcr.io", URL: "https://a.test"}))
+	refresh(t, e)
+	kept := sourcesOf(t, e, "ghcr.io")
+
+	must(t, os.Remove(e.dropIn("a.conf")))
+	refresh(t, e)
+
+	if got := sourcesOf(t, e, "ghcr.io"); kept != "a.test ghcr.io" || got != "localhost:5000/ghcr.io ghcr.io" {
+		t.Errorf("sources with and without the mirror = %q, %q; want the mirror and then the node", kept, got)
+	}
+}

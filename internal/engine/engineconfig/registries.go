@@ -51,7 +51,7 @@ func (f podmanFiles) unmirroredReason(e Engine, prefix string) string {
 func (f podmanFiles) skipReason(e Engine, prefix string) string {
 	switch own, name := f.operators.For(prefix); {
 	case own.IsBlocked():
-		return "the registry configuration blocks it"
+		return "the registry configuration blocks it, so these pulls fail"
 	case own.Redirects(name):
 		return "the registry configuration redirects it to " + own.Location()
 	}

@@ -58,10 +58,10 @@ type Mirror struct {
 	// LocalProblem, if non-nil, returns the reason why this node cannot reach an upstream directly, or "".
 	LocalProblem func(registry string) string
 
-	skipsDockerHub, skipsHubHost bool     // see Skip
-	skipped                      []string // see Skip
-	keptMirrors                  []string // see Keeping
-	isRefresh                    bool     // see Engine.Refresh
+	skipsDockerHub, skipsHubHost bool             // see Skip
+	skipped                      []string         // see Skip
+	kept                         []ExistingMirror // see Keeping
+	isRefresh                    bool             // see Engine.Refresh
 }
 
 // all returns the registry names that an engine should pull through the node: Upstreams followed by Builtin, without

@@ -6,6 +6,7 @@ import (
 	"io/fs"
 	"path/filepath"
 	"slices"
+	"strings"
 
 	"github.com/pullonce/pullonce/internal/imageapi"
 	"github.com/pullonce/pullonce/internal/oci"
@@ -42,6 +43,7 @@ type Survey struct {
 	SetupProblem, SetupNotice string
 
 	setUp      []string // the engines that setup or the Helm chart has configured
+	replaced   []string // see surveyor.replacedInPodman
 	anyRunning bool
 	mayUseNode bool // settings that Engines does not count may still send pulls to the node
 }
@@ -72,6 +74,7 @@ func SurveyHost(host fs.FS, m Mirror) Survey {
 			s.Engines[e.Name] = v.registries(e)
 			isSetUp = isSetUp && !v.setupSkippedHub(e)
 			s.addOutdated(v.outdatedPodman(e))
+			s.replaced = v.replacedInPodman(e)
 			if err := v.checkOverrides(e); err != nil {
 				s.OverrideProblem = err.Error()
 			}
@@ -115,6 +118,19 @@ func (s Survey) HasLostMirror(pinned []string) bool {
 		}
 	}
 	return false
+}
+
+// PinProblem returns a SetupProblem if the operator's settings make Podman or CRI-O bypass the node for one of the given
+// repositories, which have pinned tags. Otherwise it returns "".
+func (s Survey) PinProblem(pinned []oci.Repository) string {
+	for _, prefix := range s.replaced {
+		hasPrefix := func(repo oci.Repository) bool { return strings.HasPrefix(repo.String()+"/", prefix+"/") }
+		if slices.ContainsFunc(pinned, hasPrefix) {
+			return "an entry in registries.conf makes the engine ignore the pins for " + prefix +
+				": run sudo p2pctl doctor"
+		}
+	}
+	return ""
 }
 
 // IsUnconfigured reports whether an engine is running and every engine is known to bypass the node.

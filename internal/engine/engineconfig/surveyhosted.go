@@ -24,12 +24,17 @@ func (v surveyor) outdatedHosted() (problem, notice string) {
 
 	name, nameErr := v.hostedName(OtherClients())
 	hostsText, hostsErr := v.read(etchosts.Path)
+	var proxied []string
+	if v.hasAny(proxyDropInPath) {
+		proxied = []string{"docker"}
+	}
+
 	switch {
 	case nameErr != nil || hostsErr != nil || len(name.Clients) == 0:
 	case name.Prefix != v.mirror.HostedPrefix && address != "":
 		notice = "hosted images are set up as " + name.Prefix + " instead of " + v.mirror.HostedPrefix +
 			": run sudo p2pctl setup --hosted"
-	case name.needsLine() && !name.isListedIn(hostsText.Text):
+	case name.needsLine(proxied...) && !name.isListedIn(hostsText.Text):
 		notice = etchosts.Path + " no longer points " + name.Prefix + " at the node" +
 			": run sudo p2pctl setup --hosted (or add --undo)"
 	}

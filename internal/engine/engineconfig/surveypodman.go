@@ -36,10 +36,30 @@ func (v surveyor) registries(e Engine) (c imageapi.Coverage) {
 func (v surveyor) setupSkippedHub(e Engine) bool {
 	file, _ := v.read(dropInOf(e))
 	files, _ := v.podmanFiles(e) // registries reports errors as unknown coverage
-	hub, _ := files.operators.For(oci.DockerHub)
-	newer, _ := files.podman6Entry(oci.DockerHub)
-	isReplaced := len(hub.Mirrors()) > 0 || hub.Redirects(oci.DockerHub) || newer != nil
-	return dropInComment.MatchString(file.Text) && files.mirrored[oci.DockerHub] == nil && !isReplaced
+	isSkipped := dropInComment.MatchString(file.Text) && files.mirrored[oci.DockerHub] == nil
+	return isSkipped && !slices.Contains(v.replacedInPodman(e), oci.DockerHub)
+}
+
+// replacedInPodman returns the registries and namespaces for which the operator's own entry has taken the node's place
+// in an engine that is set up.
+func (v surveyor) replacedInPodman(e Engine) (prefixes []string) {
+	files, err := v.podmanFiles(e)
+	if err != nil || !v.hasAny(e.recordPath()) {
+		return nil
+	}
+
+	for _, registry := range v.mirror.Upstreams {
+		prefixes = append(prefixes, files.bypassedNamespaces(registry, v.mirror)...)
+
+		entry, _ := files.effective.For(registry)
+		if newer, _ := files.podman6Entry(registry); newer != nil && files.mirrored[registry] == nil {
+			entry = newer
+		}
+		if !entry.IsPlain(registry) && !entry.IsBlocked() && !v.mirror.isInURL(entry.FirstSource()) {
+			prefixes = append(prefixes, registry)
+		}
+	}
+	return prefixes
 }
 
 // CheckOverrides returns a *ManualSetupError if the drop-in for Podman and CRI-O overrides a block or redirect that the

@@ -118,7 +118,10 @@ func (e Engine) completeRecord(ctx context.Context, m Mirror) error {
 		if files, err := localFiles().podmanFiles(e); err == nil && e.UsesRegistriesConf() {
 			r.BlockedFallbacks = files.blockedFallbacks(*r)
 		}
-		r.KeptMirrors = slices.Compact(slices.Sorted(slices.Values(m.keptMirrors)))
+		r.KeptMirrors = nil
+		for _, x := range m.kept {
+			r.KeptMirrors = append(r.KeptMirrors, x.URL)
+		}
 		r.Mirrors = slices.DeleteFunc(r.Mirrors, func(address string) bool {
 			return !m.isAt(address) && !e.mayListMirror(address, r.Originals)
 		})
