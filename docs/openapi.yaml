@@ -170,6 +170,22 @@ components:
       - hash
       - agree
       type: object
+    FarmRotation:
+      properties:
+        ca:
+          type: string
+        opened:
+          format: date-time
+          type: string
+        unswitched:
+          items:
+            type: string
+          type: array
+      required:
+      - ca
+      - opened
+      - unswitched
+      type: object
     FarmStatus:
       properties:
         catalog:
@@ -243,10 +259,30 @@ components:
           items:
             type: string
           type: array
+        rotation:
+          $ref: '#/components/schemas/FarmRotation'
       required:
       - ca
       - revoked
       - revoked_tokens
+      type: object
+    FinishedRotation:
+      properties:
+        ca:
+          type: string
+        schema_version:
+          type: integer
+        unnotified_members:
+          type: integer
+        unswitched:
+          items:
+            type: string
+          type: array
+      required:
+      - schema_version
+      - ca
+      - unswitched
+      - unnotified_members
       type: object
     GarbageReport:
       properties:
@@ -775,6 +811,17 @@ components:
       - ring_disagreements
       - alarms
       type: object
+    NodeRotation:
+      properties:
+        has_certificate:
+          type: boolean
+        opened:
+          format: date-time
+          type: string
+      required:
+      - opened
+      - has_certificate
+      type: object
     NodeStatus:
       properties:
         addresses:
@@ -901,6 +948,8 @@ components:
       properties:
         ca:
           type: string
+        can_rotate:
+          type: boolean
         revoked:
           items:
             type: string
@@ -909,6 +958,8 @@ components:
           items:
             type: string
           type: array
+        rotation:
+          $ref: '#/components/schemas/NodeRotation'
         server:
           type: boolean
         token_id:
@@ -921,6 +972,7 @@ components:
       - token_id
       - revoked
       - revoked_tokens
+      - can_rotate
       type: object
     OrdersResponse:
       properties:
@@ -1167,6 +1219,28 @@ components:
       - disk_bytes
       - min_free_bytes
       - budget_bytes
+      type: object
+    SuccessorTokens:
+      properties:
+        agent_token:
+          type: string
+        ca:
+          type: string
+        ca_bundle:
+          type: string
+        previous_ca:
+          type: string
+        schema_version:
+          type: integer
+        server_token:
+          type: string
+      required:
+      - schema_version
+      - server_token
+      - agent_token
+      - ca
+      - previous_ca
+      - ca_bundle
       type: object
     Swarms:
       properties:
@@ -2983,6 +3057,49 @@ paths:
       security:
       - adminToken: []
       summary: Revoke an agent
+  /v1/trust/rotation:
+    post:
+      parameters:
+      - in: header
+        name: Pullonce-Deadline
+        schema:
+          type: string
+      responses:
+        '200':
+          content:
+            application/json:
+              schema:
+                $ref: '#/components/schemas/SuccessorTokens'
+          description: Success
+        default:
+          $ref: '#/components/responses/Error'
+      security:
+      - adminToken: []
+      summary: Create successor tokens
+  /v1/trust/rotation/finish:
+    post:
+      parameters:
+      - in: query
+        name: force
+        required: false
+        schema:
+          type: boolean
+      - in: header
+        name: Pullonce-Deadline
+        schema:
+          type: string
+      responses:
+        '200':
+          content:
+            application/json:
+              schema:
+                $ref: '#/components/schemas/FinishedRotation'
+          description: Success
+        default:
+          $ref: '#/components/responses/Error'
+      security:
+      - adminToken: []
+      summary: Finish a token rotation
   /v1/trust/tokens:
     post:
       parameters:

@@ -61,4 +61,4 @@ func (o adminBackend) SendLayer(
 func (o adminBackend) LayerMounted(q p2pengineapi.LayerQuery) { o.n.layers.LayerMounted(q) }
 
 // Farm implements adminserver.Layers.
-func (o adminBackend) Farm() string { return o.n.trust.Farm() }
+func (o adminBackend) Farm() string { return o.n.trust.Origin() }

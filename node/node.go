@@ -7,6 +7,7 @@ import (
 	"log/slog"
 	"net"
 	"strings"
+	"sync"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
@@ -53,6 +54,8 @@ type Node struct {
 	started time.Time
 	log     *slog.Logger
 	metrics *prometheus.Registry
+
+	announcing sync.Mutex // serializes announceTrust
 
 	// Core cache components.
 	self        member.Member  // this node's member record at startup

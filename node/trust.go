@@ -84,12 +84,15 @@ func (n *Node) forgetFarm() error {
 
 // announceTrust updates gossip with the current encryption key and revocation list.
 func (n *Node) announceTrust() {
+	n.announcing.Lock() // a concurrent call must not reinstall a gossip key that a rotation has just retired
+	defer n.announcing.Unlock()
+
 	err := n.gossip.UpdateSelf(func(m *member.Member) {
 		m.Token = n.trust.TokenID()
 		m.Revocations = n.trust.RevocationsHash()
 	})
-	if key := n.trust.GossipKey(); key != nil {
-		err = errors.Join(err, n.gossip.SetKey(key))
+	if keys := n.trust.GossipKeys(); len(keys) > 0 {
+		err = errors.Join(err, n.gossip.SetKey(keys[0], keys[1:]...))
 	}
 	if err != nil {
 		n.log.Error("cannot apply this node's new credentials or revocation list to the membership protocol",

@@ -19,6 +19,7 @@ var examples = []string{
 	"init", "init --dir tokens",
 	"token create", "token create --expires 8h", "token create --server",
 	"token revoke $TOKEN_ID",
+	"token rotate --dir new-tokens", "token finish",
 	"user add alice <password.txt",
 	"user passwd alice <password.txt",
 	"user import users.htpasswd",

@@ -59,39 +59,49 @@ Existing files are kept, so it is safe to run the command repeatedly from a scri
 	return cmd
 }
 
-// initDirectory creates the token files that are missing in dir, checks that both belong to the same farm, and prints
-// their paths.
+// initDirectory creates the token files that are missing in dir, and prints their paths.
 func (a *app) initDirectory(dir string) error {
-	if err := atomicfile.MkdirAll(dir, 0o700); err != nil {
+	server, agent, err := loadOrCreateTokens(dir, token.NewSecret().ServerToken())
+	if err != nil {
 		return err
+	}
+	return a.printTokens(server, agent, dir)
+}
+
+// loadOrCreateTokens returns the tokens in dir, and checks that both belong to the same farm. It creates any missing
+// file, and uses fresh if there is no server token.
+func loadOrCreateTokens(dir string, fresh token.Token) (server, agent token.Token, err error) {
+	if err := atomicfile.MkdirAll(dir, 0o700); err != nil {
+		return server, agent, err
 	}
 
 	serverPath := filepath.Join(dir, serverTokenFile)
 	agentPath := filepath.Join(dir, agentTokenFile)
 	if exists(agentPath) && !exists(serverPath) {
-		return fmt.Errorf(
+		return server, agent, fmt.Errorf(
 			"%s exists, but the matching %s is missing: restore the missing file, or use another directory",
 			agentPath, serverTokenFile)
 	}
 
-	server, err := loadOrCreateToken(serverPath, token.NewSecret().ServerToken())
+	server, err = loadOrCreateToken(serverPath, fresh)
 	if err != nil {
-		return err
+		return server, agent, err
 	}
 	if !server.IsServer() {
-		return fmt.Errorf("%s does not contain a server token", serverPath)
+		return server, agent, fmt.Errorf("%s does not contain a server token", serverPath)
 	}
 
-	agent, err := loadOrCreateToken(agentPath, server.Secret().NewAgentToken(time.Time{}))
+	agent, err = loadOrCreateToken(agentPath, server.Secret().NewAgentToken(time.Time{}))
 	if err != nil {
-		return err
+		return server, agent, err
 	}
 	if agent.IsServer() || agent.Farm() != server.Farm() {
-		return fmt.Errorf("%s is not an agent token for the same farm as %s: delete it and run the command again",
+		return server, agent, fmt.Errorf(
+			"%s is not an agent token for the same farm as %s: delete it and run the command again",
 			agentPath, serverPath)
 	}
 
-	return a.printTokens(server, agent, dir)
+	return server, agent, nil
 }
 
 func exists(path string) bool {

@@ -113,10 +113,9 @@ func (a *app) join(ctx context.Context, seeds []string, o joinOptions) error {
 		return err
 	}
 
-	if !o.force {
-		if err := a.checkMayLeave(ctx, tok, cmp.Or(plan.DataDir, adminclient.StateDir)); err != nil {
-			return err
-		}
+	err = a.checkMayLeave(ctx, tok, cmp.Or(plan.DataDir, adminclient.StateDir))
+	if err != nil && (!o.force || errors.Is(err, trust.ErrRetiredToken)) {
+		return err
 	}
 
 	addresses := withGossipPort(seeds)
@@ -322,13 +321,13 @@ func (a *app) checkConflicts(problems []configProblem) error {
 // checkMayLeave returns an error if joining with tok requires --force. The flag is required to demote a server to an
 // agent, or to leave a farm that may still have other members or user data.
 func (a *app) checkMayLeave(ctx context.Context, tok token.Token, dataDir string) error {
-	farm, isServer, err := trust.StoredRole(dataDir)
-	if err != nil || farm == "" {
+	role, err := trust.StoredRole(dataDir, tok)
+	if err != nil || !role.IsMember {
 		return err
 	}
 
-	if farm == tok.Farm() {
-		if isServer && !tok.IsServer() {
+	if role.SameFarm {
+		if role.IsServer && !tok.IsServer() {
 			return errors.New("this host is currently a server in the farm: add --force to make it an agent")
 		}
 		return nil
@@ -384,6 +383,8 @@ func (a *app) checkSeeds(
 		return check, fmt.Errorf("nothing has changed: %w", problem)
 	case problem != nil:
 		a.inform("warning: %v", problem)
+	case check.Unswitched && !tok.IsServer():
+		a.inform("no seed has the new server token yet, so this host will get its new certificate when a server has it")
 	case !check.Accepted && check.Other != "":
 		a.inform("no seed on another host has responded yet, so the node will keep trying: %s",
 			strings.Join(addresses, ", "))

@@ -12,11 +12,11 @@ import (
 )
 
 func newToken(a *app) *cobra.Command {
-	return newGroup("token", "Create and revoke tokens for a running farm",
+	return newGroup("token", "Create, revoke and rotate tokens for a running farm",
 		`A host's token makes it a server or an agent of the farm. Run these commands on a server.
 They do not require a quorum. The farm does not keep a list of tokens. To see which token
 each agent joined with, run p2pctl node ls -o json.`,
-		newTokenCreate(a), newTokenRevoke(a))
+		newTokenCreate(a), newTokenRevoke(a), newTokenRotate(a), newTokenFinish(a))
 }
 
 func newTokenCreate(a *app) *cobra.Command {
@@ -28,8 +28,8 @@ func newTokenCreate(a *app) *cobra.Command {
 		Long: `p2pctl token create prints a new agent token on stdout. Any number of hosts can join with it.
 When the token expires (see --expires), no new hosts can join, but existing members remain.
 
-With --server, it prints the server token, which never changes. Anyone with that token
-controls the farm.`,
+With --server, it prints the server token, which changes only in a rotation. Anyone with that
+token controls the farm.`,
 		Args: cobra.NoArgs,
 		RunE: a.command(func(ctx context.Context, _ []string) error { return a.createToken(ctx, server, expires) }),
 	}
@@ -98,8 +98,8 @@ ID is the part of the token between the first two dots. You can also pass the wh
 func (a *app) revokeToken(ctx context.Context, id string, yes bool) error {
 	if parsed, err := token.Parse(id); err == nil {
 		if parsed.IsServer() {
-			return errors.New(
-				"the server token cannot be revoked: generate new tokens with p2pctl init, and give them to all hosts")
+			return errors.New("the server token cannot be revoked: replace it with p2pctl token rotate, " +
+				"or create a new farm with p2pctl init if an attacker may have used it")
 		}
 		id = parsed.ID()
 	}
@@ -158,7 +158,9 @@ on hosts without a node need this certificate to trust the servers' registry end
   p2pctl ca > /etc/docker/certs.d/registry.lan:5000/ca.crt
 
 Install it only for these registry hostnames. Do not add it to the system trust store,
-because every server in the farm can sign a certificate for any name.`,
+because every server in the farm can sign a certificate for any name.
+
+During a token rotation, a host that has switched prints both the old and the new CA.`,
 		Args: cobra.NoArgs,
 		RunE: a.command(func(ctx context.Context, _ []string) error {
 			ca, err := a.client.FarmCA(ctx, a.queryTimeout())

@@ -28,10 +28,13 @@ const (
 )
 
 type JoinRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	TokenId       string                 `protobuf:"bytes,1,opt,name=token_id,json=tokenId,proto3" json:"token_id,omitempty"`
-	Proof         string                 `protobuf:"bytes,2,opt,name=proof,proto3" json:"proof,omitempty"`                          // the secret part of the agent token
-	PublicKey     []byte                 `protobuf:"bytes,3,opt,name=public_key,json=publicKey,proto3" json:"public_key,omitempty"` // P-256, as SubjectPublicKeyInfo
+	state     protoimpl.MessageState `protogen:"open.v1"`
+	TokenId   string                 `protobuf:"bytes,1,opt,name=token_id,json=tokenId,proto3" json:"token_id,omitempty"`
+	Proof     string                 `protobuf:"bytes,2,opt,name=proof,proto3" json:"proof,omitempty"`                          // the secret part of the agent token
+	PublicKey []byte                 `protobuf:"bytes,3,opt,name=public_key,json=publicKey,proto3" json:"public_key,omitempty"` // P-256, as SubjectPublicKeyInfo
+	// Requests the state of a token rotation instead of a certificate. The other fields are then empty, and the node
+	// authenticates with a TLS client certificate from the new CA. The reply has only revocations and rotation_open.
+	RotationQuery bool `protobuf:"varint,4,opt,name=rotation_query,json=rotationQuery,proto3" json:"rotation_query,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -87,6 +90,13 @@ func (x *JoinRequest) GetPublicKey() []byte {
 	return nil
 }
 
+func (x *JoinRequest) GetRotationQuery() bool {
+	if x != nil {
+		return x.RotationQuery
+	}
+	return false
+}
+
 type JoinReply struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// From an agent: the gossip addresses of servers.
@@ -104,8 +114,12 @@ type JoinReply struct {
 	// With certificate: the host:port that the sender will advertise once the joining node is a member. It is set only if
 	// the sender has no members and has guessed peer_address. The joining node tries it if peer_address is unreachable.
 	NextPeerAddress string `protobuf:"bytes,9,opt,name=next_peer_address,json=nextPeerAddress,proto3" json:"next_peer_address,omitempty"`
-	unknownFields   protoimpl.UnknownFields
-	sizeCache       protoimpl.SizeCache
+	// With certificate: the credentials of the previous CA, if a token rotation is open and the token is a successor.
+	Previous *Credentials `protobuf:"bytes,10,opt,name=previous,proto3" json:"previous,omitempty"`
+	// In reply to rotation_query: the server still accepts the previous CA.
+	RotationOpen  bool `protobuf:"varint,11,opt,name=rotation_open,json=rotationOpen,proto3" json:"rotation_open,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *JoinReply) Reset() {
@@ -201,6 +215,81 @@ func (x *JoinReply) GetNextPeerAddress() string {
 	return ""
 }
 
+func (x *JoinReply) GetPrevious() *Credentials {
+	if x != nil {
+		return x.Previous
+	}
+	return nil
+}
+
+func (x *JoinReply) GetRotationOpen() bool {
+	if x != nil {
+		return x.RotationOpen
+	}
+	return false
+}
+
+// Credentials are what an agent needs to communicate under one CA.
+type Credentials struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Certificate   []byte                 `protobuf:"bytes,1,opt,name=certificate,proto3" json:"certificate,omitempty"` // DER
+	Ca            []byte                 `protobuf:"bytes,2,opt,name=ca,proto3" json:"ca,omitempty"`                   // DER
+	GossipKey     []byte                 `protobuf:"bytes,3,opt,name=gossip_key,json=gossipKey,proto3" json:"gossip_key,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Credentials) Reset() {
+	*x = Credentials{}
+	mi := &file_proto_trust_trust_proto_msgTypes[2]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Credentials) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Credentials) ProtoMessage() {}
+
+func (x *Credentials) ProtoReflect() protoreflect.Message {
+	mi := &file_proto_trust_trust_proto_msgTypes[2]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Credentials.ProtoReflect.Descriptor instead.
+func (*Credentials) Descriptor() ([]byte, []int) {
+	return file_proto_trust_trust_proto_rawDescGZIP(), []int{2}
+}
+
+func (x *Credentials) GetCertificate() []byte {
+	if x != nil {
+		return x.Certificate
+	}
+	return nil
+}
+
+func (x *Credentials) GetCa() []byte {
+	if x != nil {
+		return x.Ca
+	}
+	return nil
+}
+
+func (x *Credentials) GetGossipKey() []byte {
+	if x != nil {
+		return x.GossipKey
+	}
+	return nil
+}
+
 // Revocations is a set of revocations. It is also the format of the trust/revocations file.
 type Revocations struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -211,7 +300,7 @@ type Revocations struct {
 
 func (x *Revocations) Reset() {
 	*x = Revocations{}
-	mi := &file_proto_trust_trust_proto_msgTypes[2]
+	mi := &file_proto_trust_trust_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -223,7 +312,7 @@ func (x *Revocations) String() string {
 func (*Revocations) ProtoMessage() {}
 
 func (x *Revocations) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_trust_trust_proto_msgTypes[2]
+	mi := &file_proto_trust_trust_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -236,7 +325,7 @@ func (x *Revocations) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Revocations.ProtoReflect.Descriptor instead.
 func (*Revocations) Descriptor() ([]byte, []int) {
-	return file_proto_trust_trust_proto_rawDescGZIP(), []int{2}
+	return file_proto_trust_trust_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *Revocations) GetEntries() []*Revocation {
@@ -246,7 +335,8 @@ func (x *Revocations) GetEntries() []*Revocation {
 	return nil
 }
 
-// A Revocation identifies either a revoked agent or a revoked agent token.
+// A Revocation identifies either a revoked agent or a revoked agent token. The entry that finishes a token rotation
+// has the token "finish FINGERPRINT", with the new CA's fingerprint.
 type Revocation struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Node          string                 `protobuf:"bytes,1,opt,name=node,proto3" json:"node,omitempty"`
@@ -258,7 +348,7 @@ type Revocation struct {
 
 func (x *Revocation) Reset() {
 	*x = Revocation{}
-	mi := &file_proto_trust_trust_proto_msgTypes[3]
+	mi := &file_proto_trust_trust_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -270,7 +360,7 @@ func (x *Revocation) String() string {
 func (*Revocation) ProtoMessage() {}
 
 func (x *Revocation) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_trust_trust_proto_msgTypes[3]
+	mi := &file_proto_trust_trust_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -283,7 +373,7 @@ func (x *Revocation) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Revocation.ProtoReflect.Descriptor instead.
 func (*Revocation) Descriptor() ([]byte, []int) {
-	return file_proto_trust_trust_proto_rawDescGZIP(), []int{3}
+	return file_proto_trust_trust_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *Revocation) GetNode() string {
@@ -311,12 +401,13 @@ var File_proto_trust_trust_proto protoreflect.FileDescriptor
 
 const file_proto_trust_trust_proto_rawDesc = "" +
 	"\n" +
-	"\x17proto/trust/trust.proto\x12\x0epullonce.trust\"]\n" +
+	"\x17proto/trust/trust.proto\x12\x0epullonce.trust\"\x84\x01\n" +
 	"\vJoinRequest\x12\x19\n" +
 	"\btoken_id\x18\x01 \x01(\tR\atokenId\x12\x14\n" +
 	"\x05proof\x18\x02 \x01(\tR\x05proof\x12\x1d\n" +
 	"\n" +
-	"public_key\x18\x03 \x01(\fR\tpublicKey\"\xb8\x02\n" +
+	"public_key\x18\x03 \x01(\fR\tpublicKey\x12%\n" +
+	"\x0erotation_query\x18\x04 \x01(\bR\rrotationQuery\"\x96\x03\n" +
 	"\tJoinReply\x12\x18\n" +
 	"\aservers\x18\x01 \x03(\tR\aservers\x12\x18\n" +
 	"\arefusal\x18\x02 \x01(\tR\arefusal\x12 \n" +
@@ -327,7 +418,15 @@ const file_proto_trust_trust_proto_rawDesc = "" +
 	"\vrevocations\x18\x06 \x01(\v2\x1b.pullonce.trust.RevocationsR\vrevocations\x12!\n" +
 	"\fpeer_address\x18\a \x01(\tR\vpeerAddress\x12\x18\n" +
 	"\arevoked\x18\b \x01(\bR\arevoked\x12*\n" +
-	"\x11next_peer_address\x18\t \x01(\tR\x0fnextPeerAddress\"C\n" +
+	"\x11next_peer_address\x18\t \x01(\tR\x0fnextPeerAddress\x127\n" +
+	"\bprevious\x18\n" +
+	" \x01(\v2\x1b.pullonce.trust.CredentialsR\bprevious\x12#\n" +
+	"\rrotation_open\x18\v \x01(\bR\frotationOpen\"^\n" +
+	"\vCredentials\x12 \n" +
+	"\vcertificate\x18\x01 \x01(\fR\vcertificate\x12\x0e\n" +
+	"\x02ca\x18\x02 \x01(\fR\x02ca\x12\x1d\n" +
+	"\n" +
+	"gossip_key\x18\x03 \x01(\fR\tgossipKey\"C\n" +
 	"\vRevocations\x124\n" +
 	"\aentries\x18\x01 \x03(\v2\x1a.pullonce.trust.RevocationR\aentries\"T\n" +
 	"\n" +
@@ -350,23 +449,25 @@ func file_proto_trust_trust_proto_rawDescGZIP() []byte {
 	return file_proto_trust_trust_proto_rawDescData
 }
 
-var file_proto_trust_trust_proto_msgTypes = make([]protoimpl.MessageInfo, 4)
+var file_proto_trust_trust_proto_msgTypes = make([]protoimpl.MessageInfo, 5)
 var file_proto_trust_trust_proto_goTypes = []any{
 	(*JoinRequest)(nil), // 0: pullonce.trust.JoinRequest
 	(*JoinReply)(nil),   // 1: pullonce.trust.JoinReply
-	(*Revocations)(nil), // 2: pullonce.trust.Revocations
-	(*Revocation)(nil),  // 3: pullonce.trust.Revocation
+	(*Credentials)(nil), // 2: pullonce.trust.Credentials
+	(*Revocations)(nil), // 3: pullonce.trust.Revocations
+	(*Revocation)(nil),  // 4: pullonce.trust.Revocation
 }
 var file_proto_trust_trust_proto_depIdxs = []int32{
-	2, // 0: pullonce.trust.JoinReply.revocations:type_name -> pullonce.trust.Revocations
-	3, // 1: pullonce.trust.Revocations.entries:type_name -> pullonce.trust.Revocation
-	2, // 2: pullonce.trust.Trust.Sync:input_type -> pullonce.trust.Revocations
-	2, // 3: pullonce.trust.Trust.Sync:output_type -> pullonce.trust.Revocations
-	3, // [3:4] is the sub-list for method output_type
-	2, // [2:3] is the sub-list for method input_type
-	2, // [2:2] is the sub-list for extension type_name
-	2, // [2:2] is the sub-list for extension extendee
-	0, // [0:2] is the sub-list for field type_name
+	3, // 0: pullonce.trust.JoinReply.revocations:type_name -> pullonce.trust.Revocations
+	2, // 1: pullonce.trust.JoinReply.previous:type_name -> pullonce.trust.Credentials
+	4, // 2: pullonce.trust.Revocations.entries:type_name -> pullonce.trust.Revocation
+	3, // 3: pullonce.trust.Trust.Sync:input_type -> pullonce.trust.Revocations
+	3, // 4: pullonce.trust.Trust.Sync:output_type -> pullonce.trust.Revocations
+	4, // [4:5] is the sub-list for method output_type
+	3, // [3:4] is the sub-list for method input_type
+	3, // [3:3] is the sub-list for extension type_name
+	3, // [3:3] is the sub-list for extension extendee
+	0, // [0:3] is the sub-list for field type_name
 }
 
 func init() { file_proto_trust_trust_proto_init() }
@@ -380,7 +481,7 @@ func file_proto_trust_trust_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_proto_trust_trust_proto_rawDesc), len(file_proto_trust_trust_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   4,
+			NumMessages:   5,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -132,4 +132,14 @@ type FarmTrust struct {
 	CA            string       `json:"ca"`
 	Revoked       List[string] `json:"revoked"`
 	RevokedTokens List[string] `json:"revoked_tokens"`
+	// Rotation is set while a token rotation is open on any host that responded.
+	Rotation *FarmRotation `json:"rotation,omitempty"`
+}
+
+// FarmRotation describes an open token rotation.
+type FarmRotation struct {
+	CA     string    `json:"ca"`     // fingerprint of the new CA
+	Opened time.Time `json:"opened"` // when the first host received its successor token
+	// Unswitched lists the sorted names of the hosts that did not respond or have no certificate from the new CA.
+	Unswitched List[string] `json:"unswitched"`
 }

@@ -235,6 +235,16 @@ type NodeTrust struct {
 	Waiting       string       `json:"waiting,omitempty"`
 	Revoked       List[string] `json:"revoked"`        // ids of revoked nodes, sorted
 	RevokedTokens List[string] `json:"revoked_tokens"` // IDs of revoked agent tokens, sorted
+	// CanRotate is true if the node's release accepts successor tokens.
+	CanRotate bool `json:"can_rotate"`
+	// Rotation is set while the node also accepts the CA that preceded CA.
+	Rotation *NodeRotation `json:"rotation,omitempty"`
+}
+
+// NodeRotation describes a token rotation that is open on a node.
+type NodeRotation struct {
+	Opened         time.Time `json:"opened"`          // when the node received its successor token
+	HasCertificate bool      `json:"has_certificate"` // the node has a certificate from the new CA
 }
 
 // NodeCatalog describes the catalog as seen by one node.

@@ -31,6 +31,36 @@ func (t NewToken) GoString() string { return t.String() }
 // LogValue implements slog.LogValuer. It omits the secret.
 func (t NewToken) LogValue() slog.Value { return slog.StringValue(t.String()) }
 
+// SuccessorTokens are the tokens that replace a farm's tokens in a rotation. They are omitted when the value is
+// formatted or logged.
+type SuccessorTokens struct {
+	Document
+	ServerToken string `json:"server_token"`
+	AgentToken  string `json:"agent_token"` // does not expire
+	CA          string `json:"ca"`          // fingerprint of the new CA
+	PreviousCA  string `json:"previous_ca"` // fingerprint of the CA that it replaces
+	CABundle    string `json:"ca_bundle"`   // certificates of both CAs, in PEM format
+}
+
+// String implements fmt.Stringer. It omits the tokens.
+func (t SuccessorTokens) String() string { return fmt.Sprintf("tokens for CA %s (hidden)", t.CA) }
+
+// GoString implements fmt.GoStringer. It omits the tokens.
+func (t SuccessorTokens) GoString() string { return t.String() }
+
+// LogValue implements slog.LogValuer. It omits the tokens.
+func (t SuccessorTokens) LogValue() slog.Value { return slog.StringValue(t.String()) }
+
+// FinishedRotation is the result of finishing a token rotation.
+type FinishedRotation struct {
+	Document
+	CA string `json:"ca"` // fingerprint of the only CA that the farm now trusts
+	// Unswitched lists the names of the hosts that were unreachable or had no certificate from that CA. It is empty
+	// unless the request was forced.
+	Unswitched        List[string] `json:"unswitched"`
+	UnnotifiedMembers int          `json:"unnotified_members"` // number of live members that could not be notified
+}
+
 // Revocation is the result of revoking a node or a token.
 type Revocation struct {
 	Document

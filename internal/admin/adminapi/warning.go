@@ -35,6 +35,7 @@ const (
 	WarnCopies           = "copies"            // hosted blobs have too few replicas
 	WarnAccess           = "access"            // any client can modify hosted images
 	WarnTrust            = "trust"             // a member has not received a revocation
+	WarnRotation         = "rotation"          // a token rotation is open
 	WarnClock            = "clock"             // a member's clock is skewed
 	WarnNetwork          = "network"           // this node cannot reach, or be reached by, other members
 	WarnDisk             = "disk"              // a member's disk is full, or so full that its cache is reduced

@@ -97,6 +97,18 @@ func (c *Client) CreateToken(ctx context.Context, server bool, expires time.Dura
 	return post[adminapi.NewToken](ctx, c, "/v1/trust/tokens?"+query.Encode(), nil, 0)
 }
 
+// RotateTokens returns successor tokens for the farm. It does not change the farm.
+func (c *Client) RotateTokens(ctx context.Context) (adminapi.SuccessorTokens, error) {
+	return post[adminapi.SuccessorTokens](ctx, c, "/v1/trust/rotation", nil, 0)
+}
+
+// FinishRotation retires the farm's previous tokens. Set force to lock out the hosts that have not switched.
+func (c *Client) FinishRotation(ctx context.Context, force bool) (adminapi.FinishedRotation, error) {
+	query := url.Values{}
+	setFlag(query, "force", force)
+	return post[adminapi.FinishedRotation](ctx, c, "/v1/trust/rotation/finish?"+query.Encode(), nil, 0)
+}
+
 // RevokeToken revokes an agent token, and all agents that have joined with it.
 func (c *Client) RevokeToken(ctx context.Context, id string) (adminapi.Revocation, error) {
 	return post[adminapi.Revocation](ctx, c, "/v1/trust/tokens/revoke"+idQuery(id), nil, 0)

@@ -35,17 +35,19 @@ type AuditLog struct {
 // An auditRecord describes one request. It includes the request's body only for image commands,
 // because other bodies can contain secrets.
 type auditRecord struct {
-	Time    time.Time         `json:"time"`
-	Client  string            `json:"client"`
-	UID     *int              `json:"uid,omitempty"` // caller's user ID on the unix socket
-	Agent   string            `json:"user_agent,omitempty"`
-	User    string            `json:"user,omitempty"` // deployer's username
-	Path    string            `json:"path"`
-	Query   string            `json:"query,omitempty"`
-	Request *imageapi.Request `json:"request,omitempty"`
-	Images  []oci.Image       `json:"images,omitempty"` // resulting images, with digests
-	Blocks  []imageapi.Block  `json:"blocks,omitempty"`
-	Error   string            `json:"error,omitempty"`
+	Time       time.Time         `json:"time"`
+	Client     string            `json:"client"`
+	UID        *int              `json:"uid,omitempty"` // caller's user ID on the unix socket
+	Agent      string            `json:"user_agent,omitempty"`
+	User       string            `json:"user,omitempty"` // deployer's username
+	Path       string            `json:"path"`
+	Query      string            `json:"query,omitempty"`
+	Request    *imageapi.Request `json:"request,omitempty"`
+	Images     []oci.Image       `json:"images,omitempty"` // resulting images, with digests
+	Blocks     []imageapi.Block  `json:"blocks,omitempty"`
+	CA         string            `json:"ca,omitempty"`         // fingerprint of a token rotation's new CA
+	Unswitched []string          `json:"unswitched,omitempty"` // hosts that a forced finish locked out
+	Error      string            `json:"error,omitempty"`
 }
 
 // append writes a record and syncs the file.
@@ -83,7 +85,14 @@ func (h *Handler) audit(r *http.Request, response adminapi.Response, failure err
 	if failure != nil {
 		record.Error = adminapi.Truncate(failure.Error())
 	}
-	if result, ok := response.(*imageResponse); ok {
+
+	switch result := response.(type) {
+	case *adminapi.SuccessorTokens:
+		record.CA = result.CA
+	case *adminapi.FinishedRotation:
+		record.CA = result.CA
+		record.Unswitched = result.Unswitched
+	case *imageResponse:
 		record.Request = result.request
 		record.Blocks = result.Blocks
 		for _, image := range result.Images {

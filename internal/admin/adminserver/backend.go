@@ -16,6 +16,7 @@ type Backend interface {
 	Farm
 	Catalog
 	Trust
+	Rotator
 	Users
 	Maintenance
 	Images

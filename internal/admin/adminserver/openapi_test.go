@@ -54,6 +54,8 @@ var operations = []struct {
 	},
 	{"POST /v1/trust/tokens/revoke?id!=ID", "Revoke an agent token and its agents", nil, adminapi.Revocation{}},
 	{"POST /v1/trust/nodes/revoke?id!=ID&force=false", "Revoke an agent", nil, adminapi.Revocation{}},
+	{"POST /v1/trust/rotation", "Create successor tokens", nil, adminapi.SuccessorTokens{}},
+	{"POST /v1/trust/rotation/finish?force=false", "Finish a token rotation", nil, adminapi.FinishedRotation{}},
 	{"GET /v1/hosts", "List the farm's hosts, including missing hosts", nil, adminapi.HostList{}},
 	{"GET /v1/nodes/drain?id=ID", "Get the progress of a drain", nil, adminapi.NodeDrain{}},
 	{

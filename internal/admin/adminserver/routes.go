@@ -43,6 +43,9 @@ func (h *Handler) routes() map[string]endpoint {
 		"POST /v1/trust/tokens/revoke": h.change(h.changes, h.revokeToken).withParams("id"),
 		"POST /v1/trust/nodes/revoke":  h.change(h.changes, h.revokeNode).withParams("id", "force"),
 
+		"POST /v1/trust/rotation":        h.change(h.changes, h.rotateTokens),
+		"POST /v1/trust/rotation/finish": h.change(h.changes, h.finishRotation).withParams("force"),
+
 		"GET /v1/hosts":         read(h.listHosts),
 		"GET /v1/nodes/drain":   read(h.drainProgress),
 		"POST /v1/nodes/drain":  h.change(h.changes, h.drainNode).withParams("id", "cancel"),

@@ -74,6 +74,7 @@ var warningKinds = [...]warningKind{
 	{adminapi.WarnImageSpace, "raise hosted.max_size or cache.max_size on that server"},
 	{adminapi.WarnPin, "pin the tag again without --ttl, or check that the upstream tag points to the right digest"},
 	{adminapi.WarnTrust, "see `p2pctl node ls`"},
+	{adminapi.WarnRotation, "give each host its new token, and then run `p2pctl token finish` on a server"},
 	{adminapi.WarnAccess, "add a user with `p2pctl user add NAME`; pulls and pushes will then require a login"},
 	{adminapi.WarnPlacement, "set servers.nodeSelector in the chart's values"},
 	{adminapi.WarnRing, "check that the gossip.listen port is open for UDP and TCP"},

@@ -92,6 +92,7 @@ func (s *assessment) assess() {
 	s.checkBlocked()
 	s.checkOutdated()
 	s.checkTrust()
+	s.checkRotation()
 	s.checkPlacement()
 	s.checkClocks()
 }

@@ -11,7 +11,12 @@ import (
 func (s *assessment) trust() *adminapi.FarmTrust {
 	for n := range s.statuses() {
 		if n.ID == s.Self && n.Trust.CA != "" {
-			return &adminapi.FarmTrust{CA: n.Trust.CA, Revoked: n.Trust.Revoked, RevokedTokens: n.Trust.RevokedTokens}
+			return &adminapi.FarmTrust{
+				CA:            n.Trust.CA,
+				Revoked:       n.Trust.Revoked,
+				RevokedTokens: n.Trust.RevokedTokens,
+				Rotation:      s.rotation(),
+			}
 		}
 	}
 	return nil

@@ -11,6 +11,7 @@ import (
 	"math/rand/v2"
 	"net"
 	"net/netip"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -266,8 +267,8 @@ func (g *Gossip) Self() member.Member {
 }
 
 // SetKey replaces the gossip encryption key and contacts the seeds immediately. Use it when the node receives the
-// farm's key after startup.
-func (g *Gossip) SetKey(key []byte) error {
+// farm's key after startup. The node also accepts messages that are encrypted with one of the other keys.
+func (g *Gossip) SetKey(key []byte, others ...[]byte) error {
 	if err := checkKey(key); err != nil {
 		return err
 	}
@@ -275,15 +276,27 @@ func (g *Gossip) SetKey(key []byte) error {
 	g.updateMu.Lock()
 	defer g.updateMu.Unlock()
 
-	old := g.keyring.GetPrimaryKey()
-	if bytes.Equal(old, key) {
-		return nil
+	isChanged := !bytes.Equal(g.keyring.GetPrimaryKey(), key)
+	wanted := append([][]byte{key}, others...)
+	var err error
+	for _, k := range wanted {
+		err = errors.Join(err, g.keyring.AddKey(k))
 	}
-
-	if err := errors.Join(g.keyring.AddKey(key), g.keyring.UseKey(key), g.keyring.RemoveKey(old)); err != nil {
+	if isChanged {
+		err = errors.Join(err, g.keyring.UseKey(key))
+	}
+	for _, k := range slices.Clone(g.keyring.GetKeys()) {
+		if !slices.ContainsFunc(wanted, func(w []byte) bool { return bytes.Equal(w, k) }) {
+			err = errors.Join(err, g.keyring.RemoveKey(k))
+		}
+	}
+	if err != nil {
 		return fmt.Errorf("set gossip key: %w", err)
 	}
-	chans.Notify(g.keyChanged)
+
+	if isChanged {
+		chans.Notify(g.keyChanged)
+	}
 	return nil
 }
 

@@ -67,7 +67,7 @@ func (t *Trust) Joined() error {
 	// A node that first ran without a join list has created its own farm. If it now has a join list but is still the
 	// only member, it has not joined yet.
 	aloneInOwnFarm := t.identity.SelfMade && t.cfg.HasJoin && t.isAlone()
-	if t.credentials.Load() != nil && !aloneInOwnFarm {
+	if t.current().ca != nil && !aloneInOwnFarm {
 		return nil
 	}
 
@@ -156,7 +156,7 @@ func (t *Trust) findRevocation(ctx context.Context) error {
 	if isInSync || t.token.ID() == "" || t.needsCertificate() {
 		return nil
 	}
-	if _, err := t.requestFromAny(ctx); errors.Is(err, errRevoked) {
+	if _, err := t.requestFromAny(ctx, t.certificateRequest()); errors.Is(err, errRevoked) {
 		return err
 	}
 	return nil

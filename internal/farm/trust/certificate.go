@@ -40,6 +40,30 @@ type credentials struct {
 	gossipKey []byte
 	caPEM     []byte
 	ca        *x509.Certificate
+	issuer    *issuer // nil on an agent
+}
+
+// withCA returns the certificate chain for the gossip port, or nil if c is nil.
+func (c *credentials) withCA() *tls.Certificate {
+	if c == nil {
+		return nil
+	}
+	chain := c.cert
+	chain.Certificate = [][]byte{c.cert.Leaf.Raw, c.ca.Raw}
+	return &chain
+}
+
+// stored returns what a node saves of its credentials under the given CA. c may be nil. A server saves no credentials,
+// because it derives them from its token.
+func (c *credentials) stored(farm string) membership {
+	if c == nil || c.issuer != nil {
+		return membership{Farm: farm}
+	}
+	return membership{Farm: farm, CA: c.ca.Raw, Certificate: c.cert.Leaf.Raw, GossipKey: c.gossipKey}
+}
+
+func encodePEM(der []byte) []byte {
+	return pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: der})
 }
 
 // newCredentials builds a node's credentials from DER certificates. It verifies that the CA has the farm's fingerprint,
@@ -65,7 +89,7 @@ func newCredentials(farm string, key *ecdsa.PrivateKey, caDER, certificate, goss
 		cert:      tls.Certificate{Certificate: [][]byte{certificate}, PrivateKey: key, Leaf: chain[0]},
 		token:     own.token,
 		gossipKey: gossipKey,
-		caPEM:     pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: caDER}),
+		caPEM:     encodePEM(caDER),
 		ca:        chain[1],
 	}, nil
 }
@@ -127,6 +151,24 @@ func newIssuer(secret token.Secret) (*issuer, error) {
 	}
 	ca, err := x509.ParseCertificate(der)
 	return &issuer{secret: secret, key: key, ca: ca}, err
+}
+
+// serverCredentials returns the credentials of the server that has the given key.
+func serverCredentials(secret token.Secret, key *ecdsa.PrivateKey) (*credentials, error) {
+	i, err := newIssuer(secret)
+	if err != nil {
+		return nil, err
+	}
+	certificate, err := i.issueNode(&key.PublicKey, roleServer, "")
+	if err != nil {
+		return nil, err
+	}
+	c, err := newCredentials(token.Fingerprint(i.ca.PublicKey), key, i.ca.Raw, certificate, secret.GossipKey())
+	if err != nil {
+		return nil, err
+	}
+	c.issuer = i
+	return c, nil
 }
 
 // nonExpiringTemplate returns the template of a certificate that does not expire (RFC 5280, 4.1.2.5).

@@ -41,6 +41,6 @@ type Deps struct {
 	NextPeerAddress func(member netip.Addr) string
 	// Conn returns the connection to the peer listener at an address.
 	Conn func(address string) (grpc.ClientConnInterface, error)
-	// Changed is called when the result of GossipKey, TokenID or RevocationsHash changes.
+	// Changed is called when the result of GossipKeys, TokenID or RevocationsHash changes.
 	Changed func()
 }

@@ -6,6 +6,8 @@
 // certificates identify the role and agent token, and never expire. A node's ID is the hash of its public key.
 // Revocations are signed by the CA and append-only, so nodes merge them without a quorum.
 //
+// A successor token replaces the CA and the gossip key while the farm keeps running; see [Trust.FinishRotation].
+//
 // The ID, role and farm are fixed from Open until Run returns. When the token file changes, [Trust.WatchToken] returns
 // and the caller reopens the node. Package peers authorizes calls by role.
 package trust

@@ -45,6 +45,8 @@ var (
 	// errRevoked indicates that the node or its token is revoked. It wraps errRejected and has the same message.
 	errRevoked  = fmt.Errorf("%w", errRejected)
 	errNoServer = errors.New("the host is an agent and does not know of any running server")
+	// errUnswitched indicates that a server still has the token that this node's token replaces.
+	errUnswitched = errors.New("the server does not have the new server token yet")
 )
 
 // Enroll makes one attempt to obtain a certificate with this node's agent token. It does nothing if the node has no
@@ -53,14 +55,36 @@ func (t *Trust) Enroll(ctx context.Context) {
 	if !t.needsCertificate() {
 		return
 	}
-	reply, err := t.requestFromAny(ctx)
-	if err == nil {
-		err = t.accept(reply)
+
+	err := t.enroll(ctx)
+	if errors.Is(err, errUnswitched) && t.current().ca != nil { // agents may switch before the servers
+		err = nil
 	}
 	t.report(enrollmentAlarm, err)
 }
 
-func (t *Trust) needsCertificate() bool { return t.token.ID() != "" && t.token.ID() != t.TokenID() }
+func (t *Trust) enroll(ctx context.Context) error {
+	reply, err := t.requestFromAny(ctx, t.certificateRequest())
+	if err != nil {
+		return err
+	}
+	if err := t.accept(reply); err != nil {
+		return fmt.Errorf("invalid reply from the server: %w", err)
+	}
+
+	t.log.Info("node received its certificate", slog.String("token", t.token.String()))
+	return nil
+}
+
+func (t *Trust) certificateRequest() *trustpb.JoinRequest {
+	key, _ := x509.MarshalPKIXPublicKey(&t.key.PublicKey) // cannot fail for a P-256 key
+	return &trustpb.JoinRequest{TokenId: t.token.ID(), Proof: t.token.Proof(), PublicKey: key}
+}
+
+func (t *Trust) needsCertificate() bool {
+	own := t.credentials.Load()
+	return t.token.ID() != "" && (own == nil || own.token != t.token.ID())
+}
 
 // IsEnrolling reports whether a certificate request is in flight: a host has accepted the connection but not yet
 // replied.
@@ -86,9 +110,9 @@ type joinResult struct {
 	err        error
 }
 
-// requestFromAny requests a certificate from the hosts in the join list, following their referrals to servers. It
-// returns the first certificate issued. If all requests fail, it returns the most informative error.
-func (t *Trust) requestFromAny(ctx context.Context) (*trustpb.JoinReply, error) {
+// requestFromAny sends a request to the hosts in the join list, following their referrals to servers. It returns the
+// first successful reply from a server. If all requests fail, it returns the most informative error.
+func (t *Trust) requestFromAny(ctx context.Context, request *trustpb.JoinRequest) (*trustpb.JoinReply, error) {
 	hosts := t.resolve(ctx, t.deps.JoinAddresses())
 	if len(hosts) == 0 {
 		return nil, errors.New(
@@ -124,7 +148,7 @@ func (t *Trust) requestFromAny(ctx context.Context) (*trustpb.JoinReply, error) 
 
 			requests.Go(func() {
 				r := joinResult{address: address}
-				r.reply, r.fromServer, r.err = t.requestFrom(ctx, address, func() { addNext.Reset(replyWait) })
+				r.reply, r.fromServer, r.err = t.requestFrom(ctx, address, request, func() { addNext.Reset(replyWait) })
 				select {
 				case results <- r:
 				case <-ctx.Done():
@@ -157,6 +181,8 @@ func errorRank(err error) int {
 	case err == nil:
 		return 0
 	case errors.Is(err, errRejected):
+		return 4
+	case errors.Is(err, errUnswitched):
 		return 3
 	case errors.Is(err, errOtherFarm):
 		return 2
@@ -186,12 +212,12 @@ func (t *Trust) resolve(ctx context.Context, hosts []string) []string {
 	return addresses
 }
 
-// requestFrom requests a certificate from the member at address. A server replies with a certificate, and an agent
-// replies with server addresses. The token is sent only if the member is a server in the farm that issued it.
+// requestFrom sends a request to the member at address, but only if that member is a server with a certificate from the
+// CA of this node's token. An agent replies with server addresses without receiving the request.
 //
 // The connected function is called once the TCP connection is established.
 func (t *Trust) requestFrom(
-	ctx context.Context, address string, connected func(),
+	ctx context.Context, address string, request *trustpb.JoinRequest, connected func(),
 ) (reply *trustpb.JoinReply, fromServer bool, err error) {
 	raw, err := t.dial(ctx, address)
 	if err != nil {
@@ -211,14 +237,14 @@ func (t *Trust) requestFrom(
 	defer func() { _ = conn.NetConn().Close() }()
 	defer context.AfterFunc(ctx, func() { _ = conn.NetConn().Close() })()
 
-	if other.Server {
-		key, err := x509.MarshalPKIXPublicKey(&t.key.PublicKey)
-		if err != nil {
-			return nil, false, err
-		}
-		_, err = protodelim.MarshalTo(conn,
-			&trustpb.JoinRequest{TokenId: t.token.ID(), Proof: t.token.Proof(), PublicKey: key})
-		if err != nil {
+	switch {
+	case !other.Server:
+	case other.unswitched:
+		return nil, true, errUnswitched
+	case other.ID == t.identity.ID:
+		return nil, false, errNoServer
+	default:
+		if _, err := protodelim.MarshalTo(conn, request); err != nil {
 			return nil, false, err
 		}
 	}
@@ -243,15 +269,31 @@ func (t *Trust) dial(ctx context.Context, address string) (net.Conn, error) {
 	return t.deps.Network.Dial(ctx, "tcp", address, nil)
 }
 
+// A joinPeer is the member at the other end of a connection to a gossip port.
+type joinPeer struct {
+	principal
+	unswitched bool // its certificate is from the CA that this node's token replaces, so it must not receive the token
+}
+
 // secureJoin performs the TLS handshake on a connection to a gossip port, and verifies that the other side is a member
-// of this node's farm.
-func (t *Trust) secureJoin(ctx context.Context, raw net.Conn) (*tls.Conn, principal, error) {
-	var other principal
-	verify := func(s tls.ConnectionState) (err error) {
-		other, err = verifyByFingerprint(t.identity.Farm, s.PeerCertificates)
+// of this node's farm. During a rotation, it completes the handshake with an unswitched member, which would otherwise
+// log a failure.
+func (t *Trust) secureJoin(ctx context.Context, raw net.Conn) (*tls.Conn, joinPeer, error) {
+	var other joinPeer
+	side := handshake.Side{Name: t.identity.Farm, Protocols: []string{ProtocolJoin}}
+	side.Verify = func(s tls.ConnectionState) (err error) {
+		other.principal, err = verifyByFingerprint(t.identity.Farm, s.PeerCertificates)
+		if err != nil && t.awaitsFinish() {
+			other.unswitched = true
+			other.principal, err = verifyByFingerprint(t.rotation.from, s.PeerCertificates)
+		}
 		return err
 	}
-	conn, err := t.handshaker.Client(ctx, raw, handshake.Side{Protocols: []string{ProtocolJoin}, Verify: verify})
+	if own := t.credentials.Load(); own != nil && t.awaitsFinish() { // for rotation queries
+		side.Certificate = &own.cert
+	}
+
+	conn, err := t.handshaker.Client(ctx, raw, side)
 	return conn, other, err
 }
 
@@ -259,26 +301,18 @@ func readMessage(conn net.Conn, m proto.Message, maxBytes int64) error {
 	return protodelim.UnmarshalOptions{MaxSize: maxBytes}.UnmarshalFrom(bufio.NewReader(conn), m)
 }
 
-// accept verifies, installs and stores the credentials in a server's reply. It applies the reply's revocations first,
-// so that a revoked node never has a chance to connect.
+// accept verifies, installs and stores the credentials and revocations in a server's reply.
 func (t *Trust) accept(reply *trustpb.JoinReply) error {
-	c, err := newCredentials(t.identity.Farm, t.key, reply.Ca, reply.Certificate, reply.GossipKey)
+	own, err := newCredentials(t.identity.Farm, t.key, reply.Ca, reply.Certificate, reply.GossipKey)
 	if err != nil {
-		return fmt.Errorf("invalid reply from the server: %w", err)
+		return err
 	}
-	if _, err := t.revocations.add(c.ca, reply.Revocations); err != nil {
-		return fmt.Errorf("invalid reply from the server: %w", err)
+
+	var previous *credentials
+	if p := reply.Previous; p != nil {
+		if previous, err = newCredentials(t.rotation.from, t.key, p.Ca, p.Certificate, p.GossipKey); err != nil {
+			return err
+		}
 	}
-	t.credentials.Store(c)
-
-	stored := t.identity
-	stored.CA = reply.Ca
-	stored.Certificate = reply.Certificate
-	stored.GossipKey = reply.GossipKey
-	t.report(diskAlarm, errors.Join(t.revocations.write(t.cfg), stored.write(t.cfg)))
-
-	t.closeRevoked()
-	t.deps.Changed()
-	t.log.Info("node received its certificate", slog.String("token", t.token.String()))
-	return nil
+	return t.update(own, previous, reply.Revocations)
 }

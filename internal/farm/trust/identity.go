@@ -1,6 +1,7 @@
 package trust
 
 import (
+	"cmp"
 	"crypto/ecdsa"
 	"crypto/elliptic"
 	"crypto/rand"
@@ -11,6 +12,8 @@ import (
 	"io/fs"
 	"os"
 	"path/filepath"
+	"slices"
+	"time"
 
 	"github.com/pullonce/pullonce/internal/farm/trust/token"
 	"github.com/pullonce/pullonce/internal/support/atomicfile"
@@ -30,8 +33,7 @@ const (
 type identity struct {
 	Name   string `json:"name"`
 	ID     string `json:"id"`
-	Key    []byte `json:"key"`  // P-256
-	Farm   string `json:"farm"` // CA fingerprint; "" if the node has never had a token
+	Key    []byte `json:"key"` // P-256
 	Server bool   `json:"server"`
 
 	// ServerToken is the token that the node generated when it created its own farm. It is the only copy of the farm's
@@ -40,18 +42,38 @@ type identity struct {
 	// SelfMade is true if the node generated ServerToken itself, and has never been given a token.
 	SelfMade bool `json:"self_made,omitempty"`
 
+	membership
+
+	// Previous is the membership that an open token rotation replaces. Switched is when the node received its successor
+	// token.
+	Previous membership `json:"previous,omitzero"`
+	Switched time.Time  `json:"switched,omitzero"`
+	// Retired lists the CAs that finished rotations have replaced. The node rejects their tokens.
+	Retired []string `json:"retired,omitempty"`
+	// Origin is the value of Farm before the first rotation.
+	Origin string `json:"origin,omitempty"`
+}
+
+// A membership is the part of an identity that depends on one CA.
+type membership struct {
+	Farm string `json:"farm"` // CA fingerprint; "" if the node has never had a token
+
 	// Agents store their issued credentials, so that they can start without a token or a server.
 	CA          []byte `json:"ca,omitempty"`
 	Certificate []byte `json:"certificate,omitempty"`
 	GossipKey   []byte `json:"gossip_key,omitempty"`
 }
 
-// A storedIdentity is the on-disk form of an identity. It adds an optional checksum for the gossip key, because no
-// signature or fingerprint would reveal corruption of that key.
+// A storedIdentity is the on-disk form of an identity. It adds an optional checksum for the gossip keys, because no
+// signature or fingerprint would reveal corruption of those keys.
 type storedIdentity struct {
 	identity
 
 	GossipKeyCRC uint32 `json:"gossip_key_crc,omitempty"`
+}
+
+func (i identity) gossipKeyCRC() uint32 {
+	return crc32.ChecksumIEEE(slices.Concat(i.GossipKey, i.Previous.GossipKey))
 }
 
 // readIdentity reads the identity from the data directory. Before the first start it returns the zero identity.
@@ -65,14 +87,14 @@ func readIdentity(dataDir string) (identity, error) {
 	if err := json.Unmarshal(raw, &stored); err != nil {
 		return identity{}, corruptFileError(dataDir, identityFile, err)
 	}
-	if stored.GossipKeyCRC != 0 && stored.GossipKeyCRC != crc32.ChecksumIEEE(stored.GossipKey) {
+	if stored.GossipKeyCRC != 0 && stored.GossipKeyCRC != stored.gossipKeyCRC() {
 		return identity{}, corruptFileError(dataDir, identityFile, errors.New("gossip key checksum mismatch"))
 	}
 	return stored.identity, nil
 }
 
 func (i identity) write(cfg Config) error {
-	raw, err := json.Marshal(storedIdentity{identity: i, GossipKeyCRC: crc32.ChecksumIEEE(i.GossipKey)})
+	raw, err := json.Marshal(storedIdentity{identity: i, GossipKeyCRC: i.gossipKeyCRC()})
 	if err != nil {
 		return err
 	}
@@ -94,20 +116,48 @@ func (i identity) withName(name string, newKey func() (*ecdsa.PrivateKey, error)
 
 	i.Name = name
 	i.Certificate = nil
+	i.Previous.Certificate = nil
 	i.Key, err = key.Bytes()
 	return i, err
 }
 
 // withToken returns a copy of i with the farm and role specified by t. The copy contains no token.
 func (i identity) withToken(t token.Token) identity {
-	next := identity{Name: i.Name, Key: i.Key, Farm: t.Farm(), Server: t.IsServer()}
-	staysAgent := !i.Server && !next.Server
-	if staysAgent && next.Farm == i.Farm { // keep the old certificate until a new one is issued
-		next.CA = i.CA
-		next.Certificate = i.Certificate
-		next.GossipKey = i.GossipKey
+	next := identity{Name: i.Name, Key: i.Key, Server: t.IsServer(), Retired: i.Retired}
+	if i.continuesWith(t) {
+		next.membership = i.membershipOf(t.Farm()) // an agent keeps its certificate until a new one is issued
+		next.Previous = i.membershipOf(t.Previous())
+		next.Origin = i.Origin
+		next.Switched = i.Switched
+	}
+	if i.Server || next.Server {
+		next.membership = membership{}
+		next.Previous = membership{Farm: next.Previous.Farm}
+	}
+	next.Farm = t.Farm()
+
+	if next.Farm != i.Farm && i.continuesWith(t) {
+		next.Origin = cmp.Or(i.Origin, i.Farm)
+	}
+	if next.Farm != i.Farm && t.Previous() != "" {
+		next.Switched = time.Now().UTC().Truncate(time.Second)
 	}
 	return next
+}
+
+// continuesWith reports whether t belongs to the same farm as i. The token may open or abort a rotation.
+func (i identity) continuesWith(t token.Token) bool {
+	return i.membershipOf(t.Farm()).Farm != "" || i.membershipOf(t.Previous()).Farm != ""
+}
+
+// membershipOf returns the node's membership under the given CA, or the zero value if it has none.
+func (i identity) membershipOf(farm string) membership {
+	for _, m := range []membership{i.membership, i.Previous} {
+		if m.Farm == farm {
+			return m
+		}
+	}
+	return membership{}
 }
 
 func newKey() (*ecdsa.PrivateKey, error) { return ecdsa.GenerateKey(elliptic.P256(), rand.Reader) }

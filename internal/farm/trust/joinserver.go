@@ -72,12 +72,13 @@ func (t *Trust) serveJoinConn(ctx context.Context, raw net.Conn, slot *handshake
 	defer func() { _ = raw.Close() }()
 	defer context.AfterFunc(ctx, func() { _ = raw.Close() })()
 
-	own := t.credentials.Load()
-	withCA := own.cert
-	withCA.Certificate = [][]byte{own.cert.Leaf.Raw, own.ca.Raw}
-	acceptAll := func(tls.ConnectionState) error { return nil }
-	conn, err := t.handshaker.Server(ctx, raw, slot,
-		handshake.Side{Certificate: &withCA, Protocols: []string{ProtocolJoin}, Verify: acceptAll})
+	conn, err := t.handshaker.Server(ctx, raw, slot, handshake.Side{
+		Certificate: t.current().withCA(),
+		Name:        t.identity.Farm,
+		Named:       t.credentials.Load().withCA(),
+		Protocols:   []string{ProtocolJoin},
+		Verify:      func(tls.ConnectionState) error { return nil },
+	})
 	if err != nil {
 		return
 	}
@@ -95,7 +96,12 @@ func (t *Trust) serveJoinConn(ctx context.Context, raw net.Conn, slot *handshake
 		return
 	}
 
-	reply, err := t.certify(&request)
+	var reply *trustpb.JoinReply
+	if request.RotationQuery {
+		reply, err = t.rotationState(conn.ConnectionState().PeerCertificates)
+	} else {
+		reply, err = t.certify(&request)
+	}
 	if err != nil {
 		t.handshaker.Rejections.Add(raw.RemoteAddr(), err)
 		reply = &trustpb.JoinReply{Refusal: err.Error()}
@@ -112,7 +118,8 @@ func (t *Trust) serveJoinConn(ctx context.Context, raw net.Conn, slot *handshake
 // certify verifies the agent token in request and issues a certificate. It stores nothing and contacts no other node.
 func (t *Trust) certify(request *trustpb.JoinRequest) (*trustpb.JoinReply, error) {
 	tokenID := request.TokenId
-	if !t.issuer.secret.Accepts(tokenID, request.Proof) {
+	issuers := t.issuersFor(tokenID, request.Proof)
+	if len(issuers) == 0 {
 		return nil, handshake.Reject(handshake.BadToken, errors.New("the token does not belong to this farm"))
 	}
 
@@ -137,18 +144,36 @@ func (t *Trust) certify(request *trustpb.JoinRequest) (*trustpb.JoinReply, error
 			fmt.Errorf("node %s is revoked: to get a new node ID, delete %s and restart p2pd", id, file))
 	}
 
-	certificate, err := t.issuer.issueNode(key, roleAgent, tokenID)
-	if err != nil {
-		return nil, err
+	granted := make([]*trustpb.Credentials, 2) // under the token's CA, and under the previous CA
+	for n, i := range issuers {
+		certificate, err := i.issueNode(key, roleAgent, tokenID)
+		if err != nil {
+			return nil, err
+		}
+		granted[n] = &trustpb.Credentials{Certificate: certificate, Ca: i.ca.Raw, GossipKey: i.secret.GossipKey()}
 	}
 	t.log.Info("certificate issued", slog.String("member", id), slog.String("token", tokenID))
 
 	return &trustpb.JoinReply{
-		Certificate: certificate,
-		Ca:          t.issuer.ca.Raw,
-		GossipKey:   t.issuer.secret.GossipKey(),
+		Certificate: granted[0].Certificate,
+		Ca:          granted[0].Ca,
+		GossipKey:   granted[0].GossipKey,
+		Previous:    granted[1],
 		Revocations: t.revocations.list(),
 	}, nil
+}
+
+// issuersFor returns the CAs that certify the holder of an agent token, beginning with the token's own CA. While a
+// rotation is open, a successor token obtains certificates from both CAs, and an old token only from the previous CA.
+func (t *Trust) issuersFor(id, proof string) (issuers []*issuer) {
+	isCurrent := t.issuer.secret.Accepts(id, proof)
+	if isCurrent {
+		issuers = append(issuers, t.issuer)
+	}
+	if p := t.rotation.previous.Load(); p != nil && (isCurrent || p.issuer.secret.Accepts(id, proof)) {
+		issuers = append(issuers, p.issuer)
+	}
+	return issuers
 }
 
 // serverAddresses returns the gossip addresses of some live servers.

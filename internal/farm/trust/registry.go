@@ -1,6 +1,7 @@
 package trust
 
 import (
+	"bytes"
 	"crypto/rand"
 	"crypto/tls"
 	"crypto/x509"
@@ -40,7 +41,7 @@ func (t *Trust) SetRegistryNames(names []string) error {
 		return nil
 	}
 
-	pair, err := t.issuer.issueRegistry(names)
+	pair, err := t.current().issuer.issueRegistry(names)
 	if err != nil {
 		return err
 	}
@@ -62,8 +63,9 @@ func (t *Trust) RegistryCertificate(*tls.ClientHelloInfo) (*tls.Certificate, err
 		return nil, errRegistryOnAgent
 	}
 
-	if time.Until(r.pair.Leaf.NotAfter) < registryRenewal {
-		pair, err := t.issuer.issueRegistry(r.names)
+	issuer := t.current().issuer
+	if time.Until(r.pair.Leaf.NotAfter) < registryRenewal || !bytes.Equal(r.pair.Leaf.RawIssuer, issuer.ca.RawSubject) {
+		pair, err := issuer.issueRegistry(r.names)
 		if err != nil {
 			return nil, err
 		}

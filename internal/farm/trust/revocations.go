@@ -11,6 +11,7 @@ import (
 	"fmt"
 	"maps"
 	"slices"
+	"strings"
 	"sync"
 
 	"google.golang.org/protobuf/proto"
@@ -21,6 +22,19 @@ import (
 // An entry identifies a revoked agent or a revoked token. Revoking a token also revokes every certificate obtained with
 // it.
 type entry struct{ node, token string }
+
+// finishingPrefix distinguishes the entry that finishes a token rotation from a token ID, which has no spaces.
+const finishingPrefix = "finish "
+
+// finishingEntry returns the entry with which the given CA retires its predecessor.
+func finishingEntry(farm string) entry { return entry{token: finishingPrefix + farm} }
+
+func (e entry) isFinishing() bool { return strings.HasPrefix(e.token, finishingPrefix) }
+
+func (e entry) isSignedBy(ca *x509.Certificate, signature []byte) bool {
+	key, _ := ca.PublicKey.(*ecdsa.PublicKey) // the fingerprint check guarantees the type
+	return ecdsa.VerifyASN1(key, e.digest(), signature)
+}
 
 // digest returns the hash that the CA signs to revoke e. The fixed prefix ensures that a revocation signature can never
 // be used as a certificate signature, or vice versa.
@@ -41,24 +55,24 @@ var errForeignRevocations = errors.New("the revocation list belongs to another f
 
 // revocations is a grow-only set. The zero value is empty.
 type revocations struct {
-	writing sync.Mutex // keeps an older list from replacing a newer one on disk
-
 	mu         sync.RWMutex
 	signatures map[entry][]byte
 	hash       uint64 // independent of the order of additions; 0 for the empty set
+	// former holds an agent's entries from before its CA changed. It enforces them until it restarts, because the list
+	// that finished the rotation may be incomplete.
+	former map[entry][]byte
 }
 
 // add merges list into r and reports whether r grew. If any new entry is not signed by ca, add returns an error and
 // leaves r unchanged.
 func (r *revocations) add(ca *x509.Certificate, list *trustpb.Revocations) (grown bool, err error) {
-	key, _ := ca.PublicKey.(*ecdsa.PublicKey) // the fingerprint check guarantees the type
 	added := map[entry][]byte{}
 	for _, signed := range list.GetEntries() {
 		e := entry{signed.Node, signed.Token}
-		if r.has(e) {
+		if r.isSigned(e) {
 			continue
 		}
-		if !ecdsa.VerifyASN1(key, e.digest(), signed.Signature) {
+		if !e.isSignedBy(ca, signed.Signature) {
 			return false, errForeignRevocations
 		}
 		added[e] = signed.Signature
@@ -80,10 +94,45 @@ func (r *revocations) add(ca *x509.Certificate, list *trustpb.Revocations) (grow
 	return len(added) > 0, nil
 }
 
-func (r *revocations) has(e entry) bool {
+// changeCA replaces r with list, which must be signed by the CA of the given credentials. It lifts no revocation: a
+// server signs its entries again, because the sender of the list may not have received all of them.
+func (r *revocations) changeCA(to *credentials, list *trustpb.Revocations) error {
+	entries := slices.Clone(list.GetEntries())
+	for _, old := range r.list().Entries {
+		e := entry{old.Node, old.Token}
+		if to.issuer == nil || e.isFinishing() {
+			continue
+		}
+		signed, err := to.issuer.sign(e)
+		if err != nil {
+			return err
+		}
+		entries = append(entries, signed.Entries...)
+	}
+
+	var next revocations
+	if _, err := next.add(to.ca, &trustpb.Revocations{Entries: entries}); err != nil {
+		return err
+	}
+
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.former = r.signatures
+	r.signatures = next.signatures
+	r.hash = next.hash
+	return nil
+}
+
+func (r *revocations) isSigned(e entry) bool {
 	r.mu.RLock()
 	defer r.mu.RUnlock()
 	return r.signatures[e] != nil
+}
+
+func (r *revocations) has(e entry) bool {
+	r.mu.RLock()
+	defer r.mu.RUnlock()
+	return r.signatures[e] != nil || r.former[e] != nil
 }
 
 // excludes reports whether a node or its token is revoked. Servers cannot be revoked, because a server could simply
@@ -114,10 +163,8 @@ func (r *revocations) list() *trustpb.Revocations {
 	return list
 }
 
-func (r *revocations) write(cfg Config) error {
-	r.writing.Lock()
-	defer r.writing.Unlock()
-	raw, err := proto.Marshal(r.list())
+func writeRevocations(cfg Config, list *trustpb.Revocations) error {
+	raw, err := proto.Marshal(list)
 	if err != nil {
 		return err
 	}

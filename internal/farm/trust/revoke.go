@@ -49,18 +49,22 @@ func (t *Trust) revoke(ctx context.Context, e entry) (int, error) {
 		return 0, errors.New("specify the ID of the node or token to revoke")
 	}
 
-	signed, err := t.issuer.sign(e)
+	signed, err := t.current().issuer.sign(e)
 	if err != nil {
 		return 0, err
 	}
 	if err := t.merge(signed); err != nil {
 		return 0, err
 	}
+	return t.syncAll(ctx, t.outOfSyncMembers()), nil
+}
 
+// syncAll exchanges revocations with the members, and returns how many were unreachable.
+func (t *Trust) syncAll(ctx context.Context, members []member.Member) int {
 	var missed atomic.Int64
 	var syncs errgroup.Group
 	syncs.SetLimit(parallelSyncs)
-	for _, m := range t.outOfSyncMembers() {
+	for _, m := range members {
 		syncs.Go(func() error {
 			if t.syncWith(ctx, m) != nil {
 				missed.Add(1)
@@ -70,7 +74,7 @@ func (t *Trust) revoke(ctx context.Context, e entry) (int, error) {
 	}
 
 	_ = syncs.Wait()
-	return int(missed.Load()), nil
+	return int(missed.Load())
 }
 
 // Revoked returns the ids of the revoked nodes and tokens, sorted.
@@ -78,7 +82,7 @@ func (t *Trust) Revoked() (nodes, tokens []string) {
 	for _, e := range t.revocations.list().Entries {
 		if e.Node != "" {
 			nodes = append(nodes, e.Node)
-		} else {
+		} else if !(entry{token: e.Token}).isFinishing() {
 			tokens = append(tokens, e.Token)
 		}
 	}
@@ -115,31 +119,13 @@ func (t *Trust) MergeRevocations(raw []byte) error {
 
 // merge adds revocations and closes any connections to the revoked nodes. The revocations take effect even if they
 // cannot be saved.
-func (t *Trust) merge(list *trustpb.Revocations) error {
-	ca := t.current().ca
-	if ca == nil {
-		return errForeignRevocations
-	}
-
-	grown, err := t.revocations.add(ca, list)
-	if err != nil || !grown {
-		return err
-	}
-
-	t.closeRevoked()
-	t.report(diskAlarm, t.revocations.write(t.cfg))
-	t.deps.Changed()
-	t.MembersChanged()
-	t.log.Info("revocations changed", slog.Int("revocations", len(t.revocations.list().Entries)))
-	return nil
-}
+func (t *Trust) merge(list *trustpb.Revocations) error { return t.update(nil, nil, list) }
 
 // loadRevocations reads the stored revocations. A node without a certificate ignores them, because it receives all
 // revocations when it joins.
 func (t *Trust) loadRevocations() error {
-	ca := t.current().ca
 	raw, err := readState(t.cfg.Dir, revocationsFile)
-	if err != nil || ca == nil {
+	if err != nil || t.current().ca == nil {
 		return err
 	}
 
@@ -150,8 +136,11 @@ func (t *Trust) loadRevocations() error {
 
 	// Ignore a list from another farm. One can be left behind if the operator deletes the identity and changes the
 	// token.
-	if _, err := t.revocations.add(ca, &list); !errors.Is(err, errForeignRevocations) {
+	if _, err := t.apply(nil, nil, &list); err != nil && !errors.Is(err, errForeignRevocations) {
 		return err
+	}
+	if t.rotation.finished.Load() { // the node may have crashed before it saved its identity
+		t.identity = t.currentIdentity()
 	}
 	return nil
 }

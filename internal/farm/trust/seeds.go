@@ -23,6 +23,7 @@ import (
 // A SeedCheck is the result of CheckSeeds.
 type SeedCheck struct {
 	Accepted    bool   // a seed belongs to the token's farm, and no server rejected the token
+	Unswitched  bool   // the token is a successor token, and the servers among the seeds have only its predecessor
 	HasSelf     bool   // a seed is this host
 	Other       string // a seed that is not this host, or ""
 	Rejection   error  // set if a seed rejects the token or is not a gossip port
@@ -50,6 +51,7 @@ func CheckSeeds(ctx context.Context, network hostnet.Network, tok token.Token, s
 		token:    tok,
 		key:      key,
 		identity: identity{Farm: tok.Farm()},
+		rotation: rotation{from: tok.Previous()},
 		handshaker: &handshake.Handshaker{
 			Timeout:    handshakeTimeout,
 			Rejections: handshake.NewRejections(slog.New(slog.DiscardHandler)),
@@ -58,7 +60,7 @@ func CheckSeeds(ctx context.Context, network hostnet.Network, tok token.Token, s
 
 	var check SeedCheck
 	var agentPortErr error // reported only if no peer port is reachable, since an agent could fake it
-	isAnyOpen := false
+	isAnyOpen, isAnySwitched := false, false
 	var mu sync.Mutex
 	var probes sync.WaitGroup
 	for _, address := range t.resolve(ctx, seeds) {
@@ -76,7 +78,9 @@ func CheckSeeds(ctx context.Context, network hostnet.Network, tok token.Token, s
 			defer mu.Unlock()
 
 			check.Accepted = check.Accepted || one.Accepted
+			check.Unswitched = check.Unswitched || one.Unswitched
 			isAnyOpen = isAnyOpen || (one.Accepted && one.PeerPortErr == nil)
+			isAnySwitched = isAnySwitched || (isServer && !one.Unswitched)
 			if isServer {
 				check.PeerPortErr = cmp.Or(check.PeerPortErr, one.PeerPortErr)
 			} else {
@@ -89,6 +93,7 @@ func CheckSeeds(ctx context.Context, network hostnet.Network, tok token.Token, s
 	}
 	probes.Wait()
 
+	check.Unswitched = check.Unswitched && !isAnySwitched
 	if !isAnyOpen {
 		check.PeerPortErr = cmp.Or(check.PeerPortErr, agentPortErr)
 	}
@@ -118,8 +123,10 @@ func (t *Trust) checkSeedOnce(ctx context.Context, address string) (_ SeedCheck,
 	requesting, cancel := context.WithTimeout(ctx, connectTimeout+replyWait)
 	defer cancel()
 
-	reply, isServer, err := t.requestFrom(requesting, address, func() {})
+	reply, isServer, err := t.requestFrom(requesting, address, t.certificateRequest(), func() {})
 	switch {
+	case errors.Is(err, errUnswitched):
+		return SeedCheck{Accepted: true, Unswitched: true}, isServer
 	case errors.Is(err, errRejected), errors.Is(err, errOtherFarm):
 		return SeedCheck{Rejection: fmt.Errorf("%s: %w", address, err)}, isServer
 	case speaksAnotherProtocol(err):
@@ -150,11 +157,24 @@ func speaksAnotherProtocol(err error) bool {
 	return isNotTLS || (ok && failure.Op == "remote error") // a TLS alert
 }
 
-// StoredRole returns the farm and role recorded in dataDir. farm is "" if the node has not obtained a certificate.
-func StoredRole(dataDir string) (farm string, isServer bool, _ error) {
+// A Role is a node's place in a farm, according to its data directory.
+type Role struct {
+	IsMember bool // the node has obtained a certificate from some farm
+	IsServer bool
+	SameFarm bool // the token keeps the node in its farm, possibly opening or aborting a rotation
+}
+
+// StoredRole returns the role recorded in dataDir, in relation to tok. It returns ErrRetiredToken if the node would
+// reject tok.
+func StoredRole(dataDir string, tok token.Token) (Role, error) {
 	i, err := readIdentity(dataDir)
-	if err != nil || (!i.Server && i.Certificate == nil) {
-		return "", false, err
+	if err != nil {
+		return Role{}, err
 	}
-	return i.Farm, i.Server, nil
+	if slices.Contains(i.Retired, tok.Farm()) {
+		return Role{}, ErrRetiredToken
+	}
+
+	isMember := i.Server || i.Certificate != nil || i.Previous.Certificate != nil
+	return Role{IsMember: isMember, IsServer: i.Server, SameFarm: i.continuesWith(tok)}, nil
 }

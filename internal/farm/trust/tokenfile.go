@@ -68,6 +68,8 @@ func (t *Trust) readTokenFile() token.Token {
 	if len(bytes.TrimSpace(raw)) > 0 {
 		if found, err = token.Parse(string(raw)); err != nil {
 			err = fmt.Errorf("the token is invalid; copy it into %s again: %w", t.cfg.TokenFile, err)
+		} else if t.isRetired(found.Farm()) {
+			found, err = token.Token{}, fmt.Errorf("%s: %w", t.cfg.TokenFile, ErrRetiredToken)
 		}
 	} else if err == nil && t.token.IsServer() {
 		err = fmt.Errorf("%s contains no token, but this server needs one the next time it starts", t.cfg.TokenFile)

@@ -13,6 +13,7 @@ import (
 	"os"
 	"path/filepath"
 	"reflect"
+	"slices"
 	"sync"
 	"sync/atomic"
 
@@ -40,11 +41,13 @@ type Trust struct {
 	issuer           *issuer     // nil except on a server
 
 	credentials atomic.Pointer[credentials] // nil before an agent has joined
-	enrolling   atomic.Int32                // certificate requests in flight
+	rotation    rotation
+	enrolling   atomic.Int32 // certificate requests in flight
 	revocations revocations
 	connections connections
 	registry    registryCertificate
 	alarms      alarms
+	saving      sync.Mutex // keeps an older state from replacing a newer one on disk
 
 	handshaker *handshake.Handshaker
 	// The peer port and the gossip port have separate limiters, so that a flood of join requests cannot lock members
@@ -102,6 +105,9 @@ func (t *Trust) applyToken() (err error) {
 		if t.token, err = token.Parse(t.cfg.Token); err != nil {
 			return fmt.Errorf("%w: trust.token: %w", ErrSetup, err)
 		}
+		if t.isRetired(t.token.Farm()) {
+			return fmt.Errorf("%w: trust.token: %w", ErrSetup, ErrRetiredToken)
+		}
 	} else {
 		t.token = t.readTokenFile()
 	}
@@ -134,29 +140,26 @@ func (t *Trust) loadCredentials() error {
 		return nil
 	}
 
-	i := t.identity // a copy, so that a server's certificate is never stored
+	i := t.identity
 	if i.Server {
 		serverToken, err := token.Parse(cmp.Or(i.ServerToken, t.token.Text()))
 		if err != nil {
 			return err
 		}
-		if t.issuer, err = newIssuer(serverToken.Secret()); err != nil {
+		own, err := serverCredentials(serverToken.Secret(), t.key)
+		if err != nil {
 			return err
 		}
-		if i.Certificate, err = t.issuer.issueNode(&t.key.PublicKey, roleServer, ""); err != nil {
+		t.issuer = own.issuer
+		t.credentials.Store(own)
+	} else if i.Certificate != nil {
+		own, err := newCredentials(i.Farm, t.key, i.CA, i.Certificate, i.GossipKey)
+		if err != nil {
 			return err
 		}
-		i.CA = t.issuer.ca.Raw
-		i.GossipKey = serverToken.Secret().GossipKey()
+		t.credentials.Store(own)
 	}
-
-	if i.Certificate == nil {
-		return nil
-	}
-
-	c, err := newCredentials(i.Farm, t.key, i.CA, i.Certificate, i.GossipKey)
-	t.credentials.Store(c)
-	return err
+	return t.loadRotation()
 }
 
 // lacksServerToken reports whether this node is a server that started without its token. Such a node runs as if it had
@@ -175,7 +178,9 @@ func (t *Trust) needsTokenToJoin() bool {
 }
 
 // ChangedFarm reports whether the node's token belongs to a different farm than the one recorded in the data directory.
-func (t *Trust) ChangedFarm() bool { return t.before.Farm != "" && t.before.Farm != t.identity.Farm }
+func (t *Trust) ChangedFarm() bool {
+	return t.before.Farm != "" && t.before.Farm != t.identity.Farm && !t.before.continuesWith(t.token)
+}
 
 // LostCatalog reports whether the node must stop using any catalog in its data directory. This happens when the node's
 // farm or ID has changed, or when it is no longer a server.
@@ -224,6 +229,7 @@ func (t *Trust) Run(ctx context.Context) error {
 	work.Go(func() { t.serveJoinConns(ctx) })
 	work.Go(func() { t.syncRevocations(ctx) })
 	work.Go(func() { t.watchForOtherFarm(ctx) })
+	work.Go(func() { t.followRotation(ctx) })
 	work.Wait()
 	return nil
 }
@@ -241,20 +247,34 @@ func (t *Trust) HasBeenServer() bool { return t.identity.Server || t.before.Serv
 func (t *Trust) Farm() string { return t.identity.Farm }
 
 // TokenID returns the id of the agent token that this node's certificate came from, or "".
-func (t *Trust) TokenID() string { return t.current().token }
+func (t *Trust) TokenID() string { return cmp.Or(t.credentials.Load(), t.current()).token }
 
 // GossipKey returns the gossip encryption key, or nil if the node has not joined.
 func (t *Trust) GossipKey() []byte { return t.current().gossipKey }
 
-// CAPEM returns the certificate of the farm's CA, or nil.
-func (t *Trust) CAPEM() []byte { return t.current().caPEM }
-
-// current returns the node's credentials, or empty credentials if it has none.
-func (t *Trust) current() *credentials {
-	if c := t.credentials.Load(); c != nil {
-		return c
+// GossipKeys returns the keys with which the node decrypts gossip, beginning with GossipKey. There are two during a
+// rotation.
+func (t *Trust) GossipKeys() (keys [][]byte) {
+	for _, c := range []*credentials{t.rotation.previous.Load(), t.credentials.Load()} {
+		if c != nil {
+			keys = append(keys, c.gossipKey)
+		}
 	}
-	return &credentials{}
+	return keys
+}
+
+// CAPEM returns the certificate of the farm's CA, or nil. During a rotation, it returns both CAs.
+func (t *Trust) CAPEM() []byte {
+	if previous, own := t.rotation.previous.Load(), t.credentials.Load(); previous != nil && own != nil {
+		return slices.Concat(previous.caPEM, own.caPEM)
+	}
+	return t.current().caPEM
+}
+
+// current returns the credentials that all members accept, or empty credentials if the node has none. During a
+// rotation, they are those of the previous CA.
+func (t *Trust) current() *credentials {
+	return cmp.Or(t.rotation.previous.Load(), t.credentials.Load(), &credentials{})
 }
 
 // Secret returns the farm's secret so that the caller can create tokens. As a side effect, HasTokens reports true from

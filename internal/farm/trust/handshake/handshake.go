@@ -32,6 +32,10 @@ type Handshaker struct {
 type Side struct {
 	Certificate *tls.Certificate // may be nil for clients
 	Protocols   []string         // ALPN protocols; clients specify exactly one
+	// Name is the server name that a client requests. A server presents Named, if it is set, to a client that requests
+	// Name.
+	Name  string
+	Named *tls.Certificate
 	// Verify checks the peer's certificates, and must handle the case where there are none. No other verification is
 	// performed. No application data is sent until Verify returns nil.
 	Verify func(tls.ConnectionState) error
@@ -130,10 +134,18 @@ func (s Side) config(verify func(tls.ConnectionState) error) *tls.Config {
 		own = new(tls.Certificate)
 	}
 
+	choose := func(hello *tls.ClientHelloInfo) (*tls.Certificate, error) {
+		if s.Named != nil && hello.ServerName == s.Name {
+			return s.Named, nil
+		}
+		return own, nil
+	}
+
 	return &tls.Config{
+		ServerName:             s.Name,
 		MinVersion:             tls.VersionTLS13,
 		NextProtos:             s.Protocols,
-		GetCertificate:         func(*tls.ClientHelloInfo) (*tls.Certificate, error) { return own, nil },
+		GetCertificate:         choose,
 		GetClientCertificate:   func(*tls.CertificateRequestInfo) (*tls.Certificate, error) { return own, nil },
 		ClientAuth:             tls.RequestClientCert, // verify rejects missing certificates with a specific reason
 		InsecureSkipVerify:     true,                  //nolint:gosec // nodes have no host names; verify checks the id

@@ -8,6 +8,7 @@ import (
 	"crypto/rand"
 	"crypto/sha256"
 	"encoding/hex"
+	"errors"
 	"strconv"
 	"strings"
 	"time"
@@ -18,8 +19,15 @@ const (
 	fieldBytes  = 20 // size of a fingerprint or proof
 )
 
+// ErrNoRotation means that a server has no token rotation to finish.
+var ErrNoRotation = errors.New("no token rotation is open on this server: " +
+	"run p2pctl token rotate, and give the new tokens to all hosts first")
+
 // A Secret is the random value from which a farm's keys are derived. It grants full control of the farm.
-type Secret struct{ bytes [secretBytes]byte }
+type Secret struct {
+	bytes    [secretBytes]byte
+	previous [secretBytes]byte // zero unless the secret was created by Next
+}
 
 // NewSecret returns the secret of a new farm.
 func NewSecret() Secret {
@@ -28,11 +36,32 @@ func NewSecret() Secret {
 	return s
 }
 
+// Next returns a new secret for the same farm. Its tokens start a rotation on nodes that use the tokens of s.
+func (s Secret) Next() Secret {
+	next := NewSecret()
+	next.previous = s.bytes
+	return next
+}
+
+// Previous returns the secret that s replaces, and reports whether there is one.
+func (s Secret) Previous() (Secret, bool) {
+	return Secret{bytes: s.previous}, s.previous != [secretBytes]byte{}
+}
+
+func (s Secret) previousFarm() string {
+	if previous, ok := s.Previous(); ok {
+		return previous.farm()
+	}
+	return ""
+}
+
 // String returns a placeholder, so that the secret is never printed by accident.
 func (Secret) String() string { return "the farm's secret" }
 
 // ServerToken returns the farm's only server token.
-func (s Secret) ServerToken() Token { return Token{farm: s.farm(), secret: s} }
+func (s Secret) ServerToken() Token {
+	return Token{farm: s.farm(), previous: s.previousFarm(), secret: s}
+}
 
 // NewAgentToken returns an agent token with a new id. If expires is the zero time, the token never expires.
 func (s Secret) NewAgentToken(expires time.Time) Token {
@@ -42,7 +71,7 @@ func (s Secret) NewAgentToken(expires time.Time) Token {
 	if !expires.IsZero() {
 		id += "-" + strconv.FormatInt(expires.Unix(), 10)
 	}
-	return Token{farm: s.farm(), id: id, proof: s.proof(id)}
+	return Token{farm: s.farm(), previous: s.previousFarm(), id: id, proof: s.proof(id)}
 }
 
 // Accepts reports whether id and proof belong to an agent token of this farm. It does not check the expiry.

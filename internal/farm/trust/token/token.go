@@ -46,6 +46,7 @@ var (
 // the secret.
 type Token struct {
 	farm      string
+	previous  string // the farm whose tokens this one replaces, if any
 	secret    Secret // server tokens only
 	id, proof string // agent tokens only
 }
@@ -78,19 +79,27 @@ var tokenStart = regexp.MustCompile(`(` + serverPrefix + `|` + agentPrefix + `)\
 
 // parseServer parses the fields after a server token's prefix. It returns the zero Token if they are invalid.
 func parseServer(fields []string) Token {
-	if len(fields) != 2 {
+	if len(fields) != 2 && len(fields) != 3 {
 		return Token{}
 	}
-	raw, err := encoding.DecodeString(fields[0])
-	if err != nil || len(raw) != secretBytes {
-		return Token{}
+
+	var secrets [2][secretBytes]byte
+	for i, field := range fields[:len(fields)-1] {
+		raw, err := encoding.DecodeString(field)
+		if err != nil || len(raw) != secretBytes {
+			return Token{}
+		}
+		secrets[i] = [secretBytes]byte(raw)
 	}
-	return Secret{[secretBytes]byte(raw)}.ServerToken()
+	return Secret{bytes: secrets[0], previous: secrets[1]}.ServerToken()
 }
 
 // parseAgent parses the fields after an agent token's prefix. It returns the zero Token if they are invalid.
 func parseAgent(fields []string) Token {
-	if len(fields) != 4 {
+	var previous string
+	if len(fields) == 5 && fieldPattern.MatchString(fields[3]) {
+		previous = fields[3]
+	} else if len(fields) != 4 {
 		return Token{}
 	}
 
@@ -100,7 +109,7 @@ func parseAgent(fields []string) Token {
 	if !IsID(id) || !fieldPattern.MatchString(farm) || !fieldPattern.MatchString(proof) {
 		return Token{}
 	}
-	return Token{id: id, farm: farm, proof: proof}
+	return Token{id: id, farm: farm, previous: previous, proof: proof}
 }
 
 // Text returns the encoded token, including its secret, or "" for the zero Token. The text ends in a checksum, so that
@@ -110,8 +119,13 @@ func (t Token) Text() string {
 		return ""
 	}
 	text := strings.Join([]string{agentPrefix, t.id, t.farm, t.proof}, ".")
+	previous := t.previous
 	if t.IsServer() {
 		text = serverPrefix + "." + encoding.EncodeToString(t.secret.bytes[:])
+		previous = encoding.EncodeToString(t.secret.previous[:])
+	}
+	if t.previous != "" {
+		text += "." + previous
 	}
 	sum := sha256.Sum256([]byte(text))
 	return text + "." + encoding.EncodeToString(sum[:5])
@@ -136,6 +150,9 @@ func (t Token) IsServer() bool { return !t.IsZero() && t.id == "" }
 
 // Farm returns the fingerprint of the farm's CA. All tokens of a farm have the same one.
 func (t Token) Farm() string { return t.farm }
+
+// Previous returns the fingerprint of the CA that this token's CA replaces, or "" if there is none.
+func (t Token) Previous() string { return t.previous }
 
 // Secret returns the farm's secret. Only a server token has one.
 func (t Token) Secret() Secret { return t.secret }

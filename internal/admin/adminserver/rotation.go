@@ -1,0 +1,125 @@
+package adminserver
+
+import (
+	"context"
+	"fmt"
+	"net/http"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/admin/adminapi"
+	"github.com/pullonce/pullonce/internal/farm/member"
+	"github.com/pullonce/pullonce/internal/farm/trust/token"
+)
+
+// A Rotator replaces the farm's CA and gossip key while the farm runs. Its methods do not require a catalog quorum.
+type Rotator interface {
+	// CABundle returns the PEM certificates of a successor secret's CA and of the CA that it replaces.
+	CABundle(secret token.Secret) (string, error)
+	// Unswitched connects to each host, and returns the hosts that present no certificate from this node's CA.
+	Unswitched(ctx context.Context, hosts []member.Member) []member.Member
+	// FinishRotation retires the previous CA and gossip key. It returns the number of live members that could not be
+	// notified.
+	FinishRotation(ctx context.Context) (missed int, err error)
+}
+
+// rotateTokens returns successor tokens. It stores nothing: a rotation opens on each host when the host gets its token.
+func (h *Handler) rotateTokens(ctx context.Context, _ *http.Request) (adminapi.Response, error) {
+	secret, err := h.node.Secret()
+	if err != nil {
+		return nil, err
+	}
+	if err := h.checkCanRotate(ctx); err != nil {
+		return nil, err
+	}
+
+	next := secret.Next()
+	server := next.ServerToken()
+	bundle, err := h.node.CABundle(next)
+	return &adminapi.SuccessorTokens{
+		ServerToken: server.Text(),
+		AgentToken:  next.NewAgentToken(time.Time{}).Text(),
+		CA:          server.Farm(),
+		PreviousCA:  server.Previous(),
+		CABundle:    bundle,
+	}, err
+}
+
+// checkCanRotate returns an error if a rotation is open, or if a host may not accept successor tokens. A server of an
+// earlier release would reject its token, and then restart without one.
+func (h *Handler) checkCanRotate(ctx context.Context) error {
+	s, err := QueryFarm(ctx, h.node, adminapi.DefaultQueryTimeout)
+	if err != nil {
+		return err
+	}
+	if s.Trust != nil && s.Trust.Rotation != nil {
+		return fmt.Errorf("%w: a token rotation is already open: "+
+			"complete it with p2pctl token finish, or give all hosts their previous tokens", adminapi.ErrRefused)
+	}
+
+	expectsChurn := h.node.MissingHosts(ctx).ChurnExpected
+	var outdated, unreachable []member.Member
+	for _, m := range s.Members {
+		switch {
+		case m.State == member.Gone && expectsChurn:
+		case m.Node == nil:
+			unreachable = append(unreachable, m.Member)
+		case !m.Node.Trust.CanRotate:
+			outdated = append(outdated, m.Member)
+		}
+	}
+
+	if len(outdated) > 0 {
+		return fmt.Errorf("%w: upgrade these hosts first, because their release cannot rotate tokens: %s",
+			adminapi.ErrRefused, strings.Join(labels(outdated), ", "))
+	}
+	if len(unreachable) > 0 {
+		return fmt.Errorf("%w: cannot check the release of unreachable hosts; start them, or remove them with "+
+			"p2pctl node rm: %s", adminapi.ErrRefused, strings.Join(labels(unreachable), ", "))
+	}
+	return nil
+}
+
+// finishRotation retires the previous tokens. Without the "force" parameter, it first requires every known host to
+// present a certificate from the new CA.
+func (h *Handler) finishRotation(ctx context.Context, r *http.Request) (adminapi.Response, error) {
+	force, err := boolParam(r, "force")
+	if err != nil {
+		return nil, err
+	}
+
+	own := h.node.NodeStatus().Trust
+	if !own.Server {
+		return nil, adminapi.ErrNotServer
+	}
+	if own.Rotation == nil && !force {
+		return nil, fmt.Errorf("%w: %w", adminapi.ErrRefused, token.ErrNoRotation)
+	}
+
+	list := h.hostList(ctx) // includes the catalog's list, because gossip forgets absent hosts
+	if list.Incomplete != "" && !force {
+		return nil, fmt.Errorf("%w: cannot tell whether hosts are missing; add --force to finish anyway: %s",
+			adminapi.ErrRefused, list.Incomplete)
+	}
+
+	unswitched := labels(h.node.Unswitched(ctx, list.Hosts))
+	if len(unswitched) > 0 && !force {
+		return nil, fmt.Errorf("%w: some hosts are unreachable or have not switched to the new tokens; "+
+			"switch them, or add --force to lock them out: %s", adminapi.ErrRefused, strings.Join(unswitched, ", "))
+	}
+
+	result := &adminapi.FinishedRotation{CA: own.CA, Unswitched: unswitched}
+	result.UnnotifiedMembers, err = h.node.FinishRotation(ctx)
+	return result, err
+}
+
+// labels returns the sorted names of the hosts.
+func labels(hosts []member.Member) []string {
+	var names []string
+	for _, m := range hosts {
+		names = append(names, m.Label())
+	}
+	slices.Sort(names)
+	return names
+}
