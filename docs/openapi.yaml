@@ -203,6 +203,10 @@ components:
           items:
             type: string
           type: array
+        former_blocks:
+          items:
+            $ref: '#/components/schemas/imageapi.Block'
+          type: array
         hidden_pins:
           type: integer
         hosted:
@@ -1672,6 +1676,8 @@ components:
       type: object
     imageapi.Pin:
       properties:
+        former:
+          type: boolean
         held:
           type: boolean
         name:

@@ -128,11 +128,18 @@ func (o adminBackend) Pins(ctx context.Context, private bool) (pins []imageapi.P
 	ctx, cancel := context.WithTimeout(ctx, publicCheckTimeout)
 	defer cancel()
 	isExpired := func(p imageapi.Pin) bool { return !p.Until.IsZero() && time.Now().After(p.Until) }
-	all := slices.DeleteFunc(o.n.rollout.KnownPins(), isExpired) // an idle node may still list expired pins
+	former, _ := o.n.pins.FormerRules()
+	all := slices.DeleteFunc(append(o.n.rollout.KnownPins(), former...), isExpired) // an idle node may list expired pins
 	pins = slices.DeleteFunc(all, func(p imageapi.Pin) bool {
 		return !private && !o.knownPublic(ctx, p.Name.Repository)
 	})
 	return pins, len(all) - len(pins)
+}
+
+// FormerBlocks implements adminserver.Backend.
+func (o adminBackend) FormerBlocks() []imageapi.Block {
+	_, blocks := o.n.pins.FormerRules()
+	return blocks
 }
 
 // knownPublic reports whether an anonymous client on this host may pull from repo. It never contacts an upstream, and

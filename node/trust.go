@@ -72,11 +72,11 @@ func (n *Node) adoptDataDir() error {
 }
 
 // forgetFarm discards the state received from the previous farm's servers. It keeps blobs, because they are verified by
-// digest.
+// digest. It also keeps enforcing pins and blocks until the new farm's catalog is restored.
 func (n *Node) forgetFarm() error {
 	mirror.ForgetFarm(n.store, n.server, rollout.RemovalRecord)
-	var errs []error
-	for _, name := range []string{addressesFile, planFile, savingsFile} {
+	errs := []error{rollout.ForgetFarm(filepath.Join(n.cfg.DataDir, planFile))}
+	for _, name := range []string{addressesFile, savingsFile} {
 		errs = append(errs, os.RemoveAll(filepath.Join(n.cfg.DataDir, name)))
 	}
 	return errors.Join(errs...)

@@ -18,6 +18,7 @@ import (
 	"github.com/pullonce/pullonce/internal/admin/adminserver"
 	"github.com/pullonce/pullonce/internal/farm/member"
 	"github.com/pullonce/pullonce/internal/farm/trust/token"
+	"github.com/pullonce/pullonce/internal/imageapi"
 )
 
 // startNode implements the script command "node DIR SOCKET", which serves the admin API on a unix socket until the
@@ -121,6 +122,8 @@ func (n fileNode) replaceCatalog(force bool, format string, args ...any) error {
 	}
 	return n.change(format, args...)
 }
+
+func (fileNode) FormerBlocks() []imageapi.Block { return nil }
 
 func (n fileNode) Ready() error { return nil }
 

@@ -76,6 +76,9 @@ func pinLines(pins []imageapi.Pin) string {
 	var out strings.Builder
 	for _, pin := range pins {
 		until := cmp.Or(pin.DescribeExpiry(), "until you run p2pctl unpin "+pin.Name.ByTag().String())
+		if pin.Former {
+			until = formerRuleText
+		}
 		fmt.Fprintf(&out, "%s is pinned at %s %s\n", pin.Name.ByTag(), pin.Name.Digest, until)
 	}
 	return out.String()

@@ -25,6 +25,9 @@ const (
 	worstHosts, warningsPerKind = 20, 3
 )
 
+// formerRuleText describes a pin or block that a host keeps after it has moved to another farm.
+const formerRuleText = "by this host's previous farm, until the catalog is restored"
+
 func newStatus(a *app) *cobra.Command {
 	var wide, watch, all bool
 	cmd := &cobra.Command{
@@ -149,6 +152,10 @@ func (v statusView) text(s adminapi.FarmStatus) string {
 	if s.HiddenPins > 0 {
 		line(plural(s.HiddenPins, "pin")+
 			" not shown: connect through the unix socket to see the names of private images", false)
+	}
+
+	for _, b := range s.FormerBlocks {
+		line(fmt.Sprintf("%s is blocked %s: %s", b.Digest, formerRuleText, b.Reason), false)
 	}
 
 	line(farmLine(s), false)

@@ -40,6 +40,9 @@ func (c *Catalog) checkLost() error {
 	return nil
 }
 
+// IsWritten reports whether this node belongs to a catalog that a user has modified or restored. It does not block.
+func (c *Catalog) IsWritten() bool { return c.local.identity().Written }
+
 // updateLost updates the result of checkLost. It must be called within localReplica.change.
 func (c *Catalog) updateLost(ctx context.Context) {
 	lost := c.isLost()

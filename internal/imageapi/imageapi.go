@@ -158,6 +158,9 @@ type Pin struct {
 	Until time.Time `json:"until,omitzero"` // expiry by the catalog leader's clock; zero means never
 	// Held indicates a temporary pin that lasts only during a deployment; see Request.Hold.
 	Held bool `json:"held,omitempty"`
+	// Former indicates a pin of the farm that this host has left. It applies only on this host, until the catalog is
+	// restored. A compromised server may have forged it.
+	Former bool `json:"former,omitempty"`
 }
 
 // A Keep is a rule that keeps an image warm on current and future hosts. If Name is a tag, the rule uses the pinned

@@ -38,6 +38,10 @@ type follower struct {
 	wanted  chan struct{} // signals that a caller needs a new read
 	updated chan struct{} // signals that the plan has changed
 
+	// isWritten reports whether an operator has restored or modified the catalog. It is called only while the plan has
+	// formerRules.
+	isWritten func() bool
+
 	deployments deploymentLog
 
 	saving sync.Mutex
@@ -110,12 +114,19 @@ func (f *follower) readOnce(ctx context.Context, changed func(old, now *imagePla
 	f.readStarted = now.began
 	f.mu.Unlock()
 
-	found, err := f.read(ctx, old.plan.Hash)
+	// Check before reading, so that the plan cannot come from the empty catalog that preceded a restore.
+	known, former := old.plan.Hash, old.plan.Former
+	if !former.isEmpty() && f.isWritten() {
+		known, former = nil, formerRules{}
+	}
+
+	found, err := f.read(ctx, known)
 	now.err = err
 	if err != nil { // the leader normally expires entries; fall back to the local clock
 		now.plan = old.plan.withoutExpired()
-	} else if !bytes.Equal(found.Hash, old.plan.Hash) {
+	} else if !bytes.Equal(found.Hash, known) {
 		now.plan = parsePlan(found)
+		now.plan.Former = former
 		now.plan.rememberEarlier(old.plan)
 	}
 
@@ -235,7 +246,7 @@ func (f *follower) pinned(ctx context.Context, tag oci.Image, arrived time.Time)
 	if !wasPinned {
 		from = arrived.Add(-planTTL)
 		if r.succeeded() && !r.began.Before(from) {
-			return oci.Digest{}, false
+			return r.plan.Former.pinned(tag)
 		}
 		if graceUntil.Before(deadline) {
 			deadline = graceUntil
@@ -254,10 +265,13 @@ func (f *follower) pinned(ctx context.Context, tag oci.Image, arrived time.Time)
 	}
 
 	pin, ok := r.plan.Pins[tag]
+	if !ok {
+		return r.plan.Former.pinned(tag)
+	}
 	if !r.succeeded() && expired(pin.Until) { // use the local clock if the leader is unavailable
 		return oci.Digest{}, false
 	}
-	return pin.Name.Digest, ok
+	return pin.Name.Digest, true
 }
 
 // waitDeadline returns the time at which a request for an unpinned tag stops waiting for the plan. The caller must hold

@@ -54,7 +54,9 @@ func NewPins(cfg Config, deps PinsDeps, log *slog.Logger) *Pins {
 		}
 		return deps.Catalog.Plan(ctx, knownHash)
 	}
-	return &Pins{pinsDeps: deps, logger: log, follower: newFollower(cfg, read), failures: map[oci.Image]time.Time{}}
+	f := newFollower(cfg, read)
+	f.isWritten = deps.Catalog.IsWritten
+	return &Pins{pinsDeps: deps, logger: log, follower: f, failures: map[oci.Image]time.Time{}}
 }
 
 // Pinned implements mirror.Pins. It returns the digest to which a tag is pinned, if any. It may wait up to
@@ -116,7 +118,8 @@ func (p *Pins) HasImports(ctx context.Context, repo oci.Repository, wait bool) b
 
 // CheckBlocked returns an *auth.DeniedError if d is blocked in repo. It implements mirror.Blocks.
 func (p *Pins) CheckBlocked(repo oci.Repository, d oci.Digest) error {
-	return p.follower.latest().plan.Blocks.check(repo, d)
+	plan := p.follower.latest().plan
+	return cmp.Or(plan.Blocks.check(repo, d), plan.Former.Blocks.check(repo, d))
 }
 
 // CheckPush returns an error if a client's action would add or tag a blocked digest. See catalog.Observer.
@@ -205,6 +208,10 @@ func (p *Pins) alarms() (alarms []string) {
 	r := p.follower.latest()
 	if r.err != nil && !r.began.IsZero() && len(r.plan.Pins) > 0 {
 		alarms = append(alarms, "pins may be out of date: "+r.err.Error())
+	}
+	if !r.plan.Former.isEmpty() {
+		alarms = append(alarms, "this host still applies its previous farm's pins and blocks: "+
+			"end them with p2pctl catalog restore on a server, adding --empty if there is nothing to restore")
 	}
 
 	p.mu.Lock()

@@ -28,6 +28,8 @@ type imagePlan struct {
 	Earlier map[oci.Image][]oci.Digest `json:"earlier,omitempty"`
 	// Removals lists the most recent removals of cached images, oldest first. They are not saved to disk.
 	Removals []removal `json:"-"`
+	// Former holds the rules of the farm that this node has left, until they end.
+	Former formerRules `json:"former,omitzero"`
 }
 
 // A warmupJob tells some hosts to fetch an image and keep it cached. The catalog stores it as a setting, in JSON.
@@ -183,15 +185,18 @@ func (p *imagePlan) withoutExpired() *imagePlan {
 	rest.Blocks = p.Blocks
 	rest.Earlier = p.Earlier
 	rest.Removals = p.Removals
+	rest.Former = p.Former
 	return rest
 }
 
 func (p *imagePlan) isEmpty() bool {
-	return len(p.Pins)+len(p.WarmupJobs)+len(p.Imports)+len(p.Blocks) == 0
+	return len(p.Pins)+len(p.WarmupJobs)+len(p.Imports)+len(p.Blocks) == 0 && p.Former.isEmpty()
 }
 
-func (p *imagePlan) sortedPins() []imageapi.Pin {
-	return slices.SortedFunc(maps.Values(p.Pins), func(a, b imageapi.Pin) int {
+func (p *imagePlan) sortedPins() []imageapi.Pin { return sortPins(p.Pins) }
+
+func sortPins(pins map[oci.Image]imageapi.Pin) []imageapi.Pin {
+	return slices.SortedFunc(maps.Values(pins), func(a, b imageapi.Pin) int {
 		return strings.Compare(a.Name.String(), b.Name.String())
 	})
 }

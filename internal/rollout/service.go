@@ -150,7 +150,8 @@ func (s *Service) planChanged(old, now *imagePlan) {
 
 // maxPlanAge returns the age at which the background loop refreshes this node's copy of the plan.
 func (s *Service) maxPlanAge() time.Duration {
-	if r := s.follower.latest(); r.succeeded() && s.deps.Catalog.AnnouncesPlan(r.plan.Hash) {
+	r := s.follower.latest()
+	if r.succeeded() && r.plan.Former.isEmpty() && s.deps.Catalog.AnnouncesPlan(r.plan.Hash) {
 		return announcedPlanTTL
 	}
 	return planTTL

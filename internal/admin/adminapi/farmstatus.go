@@ -34,6 +34,9 @@ type FarmStatus struct {
 	// Pins lists the pins that the client is allowed to see. HiddenPins is the number of pins that were omitted.
 	Pins       List[imageapi.Pin] `json:"pins"`
 	HiddenPins int                `json:"hidden_pins"`
+	// FormerBlocks lists the blocks that the collecting node still applies from its previous farm. Only operators
+	// receive this field.
+	FormerBlocks []imageapi.Block `json:"former_blocks,omitempty"`
 	// DeniedPrivateRepositories lists some of the private repositories whose pulls were rejected for lack of valid
 	// credentials. Only operators receive this field.
 	DeniedPrivateRepositories []string `json:"denied_private_repositories,omitempty"`

@@ -25,6 +25,8 @@ type Backend interface {
 	Pulls
 	Prober
 
+	// FormerBlocks returns the blocks that this node still applies from the farm that it has left.
+	FormerBlocks() []imageapi.Block
 	// Ready returns nil if the node is ready, or an error that explains why it is not. An agent is ready once it has
 	// joined its farm. A server must also be able to use the catalog, and have the hosted blobs assigned to it.
 	Ready() error
@@ -51,8 +53,8 @@ type Farm interface {
 	// FarmSavings returns the total savings of all members. For members that have no status in s, it uses the last
 	// known values.
 	FarmSavings(s *adminapi.FarmStatus) adminapi.Savings
-	// Pins returns the farm's pins, sorted. If private is false, it omits the pins of private images and returns the
-	// number omitted.
+	// Pins returns the farm's pins, sorted, followed by this node's former pins. If private is false, it omits the pins
+	// of private images and returns the number omitted.
 	Pins(ctx context.Context, private bool) (pins []imageapi.Pin, hidden int)
 }
 

@@ -65,6 +65,8 @@ func newFarm(members ...testMember) *testFarm {
 	return &testFarm{members: members}
 }
 
+func (*testFarm) FormerBlocks() []imageapi.Block { return nil }
+
 func (f *testFarm) Ready() error { return f.ready }
 
 func (f *testFarm) NodeStatus() adminapi.NodeStatus { return f.members[0].node }

@@ -71,6 +71,7 @@ func (h *Handler) farmStatus(w http.ResponseWriter, r *http.Request) error {
 
 	if operator {
 		s.Pins, s.HiddenPins = h.node.Pins(r.Context(), true)
+		s.FormerBlocks = h.node.FormerBlocks()
 	} else if !fromLoopback(r) {
 		s.HiddenPins += len(s.Pins)
 		s.Pins = nil

@@ -165,6 +165,40 @@ func TestPinnedImageSurvivesPullBeforeRestore(t *testing.T) {
 	})
 }
 
+// Until the restore, a former pin directs pulls to a digest that the upstream cannot supply. The resulting records must
+// not keep the servers from recovering the image (P15).
+func TestPinnedImageSurvivesPullOfFormerPin(t *testing.T) {
+	for name, fail := range map[string]func(mirrorFarm){
+		"deleted": mirrorFarm.deleteAll,
+		"denied":  func(m mirrorFarm) { m.restrict("alice") },
+		"outage":  func(m mirrorFarm) { m.failUpstream(http.StatusServiceUnavailable) },
+	} {
+		inRotationFarm(t, name, func(m mirrorFarm) {
+			m.Hub.SetPublic(testfarm.SecretRepo)
+			m.pinImage()
+			fail(m)
+			m.RotateTokens()
+			m.wantAnonymousError("manifests/1", m.Nodes...)
+
+			testfarm.RestoreCatalog(m.T, m.Farm, adminapi.Restore{PreRotation: true})
+			m.wantPull("1")
+		})
+	}
+}
+
+// A former pin does not reinstate the links that a compromised server has forged (P6).
+func TestFormerPinExposesNoPrivateImage(t *testing.T) {
+	inRotationFarm(t, "deleted", func(m mirrorFarm) {
+		image := m.pinImage()
+		m.forgePublic(image)
+		m.deleteAll()
+		m.RotateTokens()
+
+		m.wantAnonymousError("manifests/1", m.Nodes...)
+		m.wantHidden(image)
+	}, testfarm.MirrorCredentials)
+}
+
 // The servers also recover the links of a platform that only an agent has pulled. The server that restores the catalog
 // may be new, and the operator may rotate twice before restoring.
 func TestOtherPlatformSurvivesTokenRotation(t *testing.T) {
