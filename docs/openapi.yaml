@@ -976,7 +976,6 @@ components:
       - token_id
       - revoked
       - revoked_tokens
-      - can_rotate
       type: object
     OrdersResponse:
       properties:

@@ -33,6 +33,8 @@ const joinTimeout = 15 * time.Second
 
 const firewallAdvice = member.FirewallAdvice + ": see " + health.DocsURL + "/docker.md#open-the-ports"
 
+const newFarmAdvice = "if you are moving to new tokens, run join on all servers first, and then on the agents"
+
 type joinOptions struct {
 	setupOptions
 	tokenFile                string
@@ -146,7 +148,13 @@ func (a *app) join(ctx context.Context, seeds []string, o joinOptions) error {
 	if mayBeFirstServer {
 		return a.reportJoin(ctx, firstServerSummary(check, o.expect))
 	}
-	return a.reportJoin(ctx, "")
+
+	err = a.reportJoin(ctx, "")
+	if errors.Is(err, errNoPeers) && check.HasOnlyOtherFarm() { // the seeds responded, so the ports are open
+		return &exitError{exitDegraded, errors.New(
+			"this host is set up, but the other seeds belong to another farm; " + newFarmAdvice)}
+	}
+	return err
 }
 
 // runsWith reports whether the running node already uses tok, seeds and the current configuration file. After an
@@ -379,6 +387,8 @@ func (a *app) checkSeeds(
 		problem = check.Rejection
 	}
 	switch {
+	case check.HasOnlyOtherFarm() && !tok.IsServer():
+		return check, fmt.Errorf("nothing has changed: %w; %s", problem, newFarmAdvice)
 	case problem != nil && !tok.IsServer():
 		return check, fmt.Errorf("nothing has changed: %w", problem)
 	case problem != nil:

@@ -1,6 +1,7 @@
 package testfarm
 
 import (
+	"bytes"
 	"context"
 	"crypto/ecdsa"
 	"crypto/elliptic"
@@ -11,6 +12,7 @@ import (
 	"log/slog"
 	"os"
 	"path/filepath"
+	"strconv"
 	"strings"
 	"testing/synctest"
 	"time"
@@ -47,11 +49,12 @@ type Node struct {
 	WrapNetwork func(hostnet.Network) hostnet.Network
 	Disk        *baddisk.Disk
 
-	farm       *Farm
-	process    *simnet.Process // owns the running node's sockets
-	cancel     context.CancelFunc
-	done       chan error // nil while the node is stopped
-	poweredOff bool
+	farm        *Farm
+	process     *simnet.Process // owns the running node's sockets
+	cancel      context.CancelFunc
+	done        chan error // nil while the node is stopped
+	poweredOff  bool
+	farmChanges int // makes the key differ in each farm
 }
 
 // Name returns the node's name as shown in logs and status output.
@@ -76,7 +79,13 @@ func (n *Node) Start() {
 		cfg.Network = n.WrapNetwork(n.process)
 	}
 	cfg.Trust.NewKey = func() (*ecdsa.PrivateKey, error) {
-		secret := sha256.Sum256(fmt.Appendf(nil, "%d %s", f.seed, n.Name()))
+		input := fmt.Sprintf("%d %s", f.seed, n.Name())
+		stored, _ := os.ReadFile(filepath.Join(cfg.DataDir, "trust", "identity.json"))
+		if bytes.Contains(stored, []byte(strconv.Quote(n.Name()))) { // the node is changing farms
+			n.farmChanges++
+			input += fmt.Sprint(" ", n.farmChanges)
+		}
+		secret := sha256.Sum256([]byte(input))
 		return ecdsa.ParseRawPrivateKey(elliptic.P256(), secret[:])
 	}
 	cfg.Catalog.BeforeSync = func() error {

@@ -236,7 +236,7 @@ type NodeTrust struct {
 	Revoked       List[string] `json:"revoked"`        // ids of revoked nodes, sorted
 	RevokedTokens List[string] `json:"revoked_tokens"` // IDs of revoked agent tokens, sorted
 	// CanRotate is true if the node's release accepts successor tokens.
-	CanRotate bool `json:"can_rotate"`
+	CanRotate bool `json:"can_rotate,omitempty"`
 	// Rotation is set while the node also accepts the CA that preceded CA.
 	Rotation *NodeRotation `json:"rotation,omitempty"`
 }

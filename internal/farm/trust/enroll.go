@@ -68,6 +68,11 @@ func (t *Trust) enroll(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
+	for _, e := range reply.Revocations.GetEntries() { // the server checked only the current ID
+		if e.Node != "" && slices.Contains(t.identity.FormerIDs, e.Node) {
+			return fmt.Errorf("%w: %w", errRevoked, revokedNodeError(e.Node))
+		}
+	}
 	if err := t.accept(reply); err != nil {
 		return fmt.Errorf("invalid reply from the server: %w", err)
 	}

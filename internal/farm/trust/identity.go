@@ -50,6 +50,8 @@ type identity struct {
 	Switched time.Time  `json:"switched,omitzero"`
 	// Retired lists the CAs that finished rotations have replaced. The node rejects their tokens.
 	Retired []string `json:"retired,omitempty"`
+	// FormerIDs lists the IDs that the node had in other farms, so that returning to a farm lifts no revocation.
+	FormerIDs []string `json:"former_ids,omitempty"`
 	// Origin is the value of Farm before the first rotation.
 	Origin string `json:"origin,omitempty"`
 }
@@ -109,12 +111,18 @@ func (i identity) withName(name string, newKey func() (*ecdsa.PrivateKey, error)
 		return i, nil
 	}
 
+	i.Name = name
+	i.FormerIDs = nil
+	return i.withNewKey(newKey)
+}
+
+// withNewKey returns a copy of i with a new key, and without the certificates for the old key.
+func (i identity) withNewKey(newKey func() (*ecdsa.PrivateKey, error)) (identity, error) {
 	key, err := newKey()
 	if err != nil {
 		return i, err
 	}
 
-	i.Name = name
 	i.Certificate = nil
 	i.Previous.Certificate = nil
 	i.Key, err = key.Bytes()
@@ -123,7 +131,7 @@ func (i identity) withName(name string, newKey func() (*ecdsa.PrivateKey, error)
 
 // withToken returns a copy of i with the farm and role specified by t. The copy contains no token.
 func (i identity) withToken(t token.Token) identity {
-	next := identity{Name: i.Name, Key: i.Key, Server: t.IsServer(), Retired: i.Retired}
+	next := identity{Name: i.Name, Key: i.Key, Server: t.IsServer(), Retired: i.Retired, FormerIDs: i.FormerIDs}
 	if i.continuesWith(t) {
 		next.membership = i.membershipOf(t.Farm()) // an agent keeps its certificate until a new one is issued
 		next.Previous = i.membershipOf(t.Previous())

@@ -160,10 +160,10 @@ func (h *host) storedIdentity() string {
 	return string(stored)
 }
 
-func TestIdentityKeepsIDAfterTokenChange(t *testing.T) {
+// A node keeps its key within a farm. In another farm, a copy of its old data directory must be useless.
+func TestIdentityChangesOnlyWithFarm(t *testing.T) {
 	_, address, secret := newFarm(t)
 	h := newHost(t, newAgentToken(secret), address)
-	id := h.ID()
 
 	for _, step := range []struct {
 		tok                      token.Token
@@ -175,11 +175,15 @@ func TestIdentityKeepsIDAfterTokenChange(t *testing.T) {
 		{token.NewSecret().ServerToken(), true, true},
 		{newAgentToken(secret), true, true},
 	} {
+		id := h.ID()
 		h.writeToken(step.tok.Text())
 		h.open()
-		if h.ID() != id || h.Joined() != nil || h.IsServer() != step.tok.IsServer() || h.TokenID() != step.tok.ID() {
-			t.Errorf("after switching to the %v: ID = %s, join error = %v, token ID = %q; want %s, nil, the new token",
-				step.tok, h.ID(), h.Joined(), h.TokenID(), id)
+		if h.Joined() != nil || h.IsServer() != step.tok.IsServer() || h.TokenID() != step.tok.ID() {
+			t.Errorf("after switching to the %v: join error = %v, token ID = %q; want nil and the new token",
+				step.tok, h.Joined(), h.TokenID())
+		}
+		if changed := h.ID() != id; changed != step.changedFarm {
+			t.Errorf("after switching to the %v: ID changed = %v; want %v", step.tok, changed, step.changedFarm)
 		}
 		if h.ChangedFarm() != step.changedFarm || h.LostCatalog() != step.lostCatalog {
 			t.Errorf("after a token change: ChangedFarm() = %v, LostCatalog() = %v; want the values in %+v",
@@ -195,6 +199,28 @@ func TestIdentityKeepsIDAfterTokenChange(t *testing.T) {
 			t.Errorf("after switching to the %v: identity.json = %s; want no token or server certificate in it",
 				step.tok, stored)
 		}
+	}
+}
+
+// The key that a revoked agent generates in another farm must not let it back in.
+func TestNewKeyLiftsNoRevocation(t *testing.T) {
+	server, address, secret := newFarm(t)
+	h := newHost(t, newAgentToken(secret), address)
+	revoked := h.ID()
+	_, err := server.RevokeNode(t.Context(), revoked)
+	must(t, err)
+
+	for _, tok := range []token.Token{token.NewSecret().ServerToken(), newAgentToken(secret)} {
+		h.writeToken(tok.Text())
+		h.open()
+	}
+	if err := h.open().Joined(); !strings.Contains(fmt.Sprint(err), revoked+" is revoked") {
+		t.Errorf("Joined() after returning to the farm = %v; want an error saying that %s is revoked", err, revoked)
+	}
+
+	must(t, os.Remove(filepath.Join(h.cfg.Dir, "trust", "identity.json")))
+	if err := h.open().Joined(); err != nil {
+		t.Errorf("Joined() after deleting the identity, as the error advises = %v; want nil", err)
 	}
 }
 

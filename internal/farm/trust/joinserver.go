@@ -139,9 +139,7 @@ func (t *Trust) certify(request *trustpb.JoinRequest) (*trustpb.JoinReply, error
 		return nil, handshake.Reject(handshake.BadRequest, errors.New("the public key is not a P-256 key"))
 	}
 	if t.revocations.has(entry{node: id}) {
-		file := filepath.Join("data_dir", directory, identityFile)
-		return nil, handshake.Reject(handshake.Revoked,
-			fmt.Errorf("node %s is revoked: to get a new node ID, delete %s and restart p2pd", id, file))
+		return nil, handshake.Reject(handshake.Revoked, revokedNodeError(id))
 	}
 
 	granted := make([]*trustpb.Credentials, 2) // under the token's CA, and under the previous CA
@@ -161,6 +159,11 @@ func (t *Trust) certify(request *trustpb.JoinRequest) (*trustpb.JoinReply, error
 		Previous:    granted[1],
 		Revocations: t.revocations.list(),
 	}, nil
+}
+
+func revokedNodeError(id string) error {
+	file := filepath.Join("data_dir", directory, identityFile)
+	return fmt.Errorf("node %s is revoked: to get a new node ID, delete %s and restart p2pd", id, file)
 }
 
 // issuersFor returns the CAs that certify the holder of an agent token, beginning with the token's own CA. While a

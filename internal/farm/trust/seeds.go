@@ -30,6 +30,11 @@ type SeedCheck struct {
 	PeerPortErr error  // set if a seed accepts the token but its peer port is unreachable
 }
 
+// HasOnlyOtherFarm reports whether the seeds that responded belong to another farm than the token.
+func (c SeedCheck) HasOnlyOtherFarm() bool {
+	return !c.Accepted && errors.Is(c.Rejection, errOtherFarm)
+}
+
 // CheckSeeds tests a token against the gossip addresses in seeds before a node uses it. It skips local addresses,
 // ignores unresponsive seeds, and stores nothing.
 func CheckSeeds(ctx context.Context, network hostnet.Network, tok token.Token, seeds []string) (SeedCheck, error) {

@@ -82,17 +82,27 @@ func Open(cfg Config, deps Deps, log *slog.Logger) (*Trust, error) {
 		return nil, err
 	}
 
-	if cfg.NewKey == nil {
-		cfg.NewKey = newKey
+	if t.cfg.NewKey == nil {
+		t.cfg.NewKey = newKey
 	}
-	if t.identity, err = t.before.withName(cfg.Name, cfg.NewKey); err != nil {
+	if t.identity, err = t.before.withName(cfg.Name, t.cfg.NewKey); err != nil {
 		return nil, err
-	}
-	if t.key, err = ecdsa.ParseRawPrivateKey(elliptic.P256(), t.identity.Key); err != nil {
-		return nil, corruptFileError(cfg.Dir, identityFile, err)
 	}
 
 	if err := t.applyToken(); err != nil {
+		return nil, err
+	}
+	if err := t.loadKey(); err != nil {
+		return nil, err
+	}
+	if err := t.loadCredentials(); err != nil {
+		return nil, corruptFileError(cfg.Dir, identityFile, err)
+	}
+
+	if t.ChangedFarm() {
+		return t, nil
+	}
+	if err := t.loadRevocations(); err != nil {
 		return nil, err
 	}
 	return t, nil
@@ -121,16 +131,24 @@ func (t *Trust) applyToken() (err error) {
 		t.identity.ServerToken = own.Text()
 		t.identity.SelfMade = true
 	}
-	t.identity.ID = token.NodeID(&t.key.PublicKey)
+	return nil
+}
 
-	if err := t.loadCredentials(); err != nil {
+// loadKey sets the node's key and ID. A node that changes farms generates a new key, because the new CA would otherwise
+// certify a key that an attacker may have copied.
+func (t *Trust) loadKey() (err error) {
+	if t.ChangedFarm() && t.before.Name == t.identity.Name { // a renamed node already has a new key
+		t.identity.FormerIDs = append(slices.Clone(t.identity.FormerIDs), t.before.ID)
+		if t.identity, err = t.identity.withNewKey(t.cfg.NewKey); err != nil {
+			return err
+		}
+	}
+
+	if t.key, err = ecdsa.ParseRawPrivateKey(elliptic.P256(), t.identity.Key); err != nil {
 		return corruptFileError(t.cfg.Dir, identityFile, err)
 	}
-
-	if t.ChangedFarm() {
-		return nil
-	}
-	return t.loadRevocations()
+	t.identity.ID = token.NodeID(&t.key.PublicKey)
+	return nil
 }
 
 // loadCredentials sets up the node's credentials. A server issues its own certificate, and an agent loads its stored
@@ -197,13 +215,14 @@ func (t *Trust) Save() error {
 	}
 
 	if t.ChangedFarm() {
-		t.log.Warn("node left its previous farm because its token belongs to a different farm")
+		t.log.Warn("node left its previous farm because its token belongs to a different farm",
+			slog.String("old_id", t.before.ID), slog.String("id", t.identity.ID))
 		if err := writeState(t.cfg, revocationsFile, nil); err != nil {
 			return fmt.Errorf("cannot clear the previous farm's revocation list: %w", err)
 		}
 	}
 
-	if t.before.Key != nil && t.before.ID != t.identity.ID {
+	if t.before.Key != nil && t.before.Name != t.identity.Name {
 		t.log.Warn("node has a new identity because its data directory belonged to another node",
 			slog.String("old_name", t.before.Name), slog.String("name", t.identity.Name))
 	}

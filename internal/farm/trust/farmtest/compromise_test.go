@@ -12,6 +12,7 @@ import (
 	grpcstatus "google.golang.org/grpc/status"
 	emptypb "google.golang.org/protobuf/types/known/emptypb"
 
+	"github.com/pullonce/pullonce/internal/admin/adminapi"
 	"github.com/pullonce/pullonce/internal/farm/peers"
 	trustpb "github.com/pullonce/pullonce/proto/trust"
 	"github.com/pullonce/pullonce/test/attacker"
@@ -194,6 +195,46 @@ func TestServerTokenRotationLocksOutAttacker(t *testing.T) {
 
 		for _, n := range f.Nodes {
 			checkLockedOut(t, n.DialAs(intruder))
+		}
+	})
+}
+
+// Every node gets a new ID in the new farm, so that copies of its key are useless. The restore must still find all
+// replicas, and only the compromised host may remain to be removed (P5, P12).
+func TestRecoveryWorksWithNewNodeIDs(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.Start(t, testfarm.Options{Servers: 3, Agents: 1})
+		testfarm.HostedAt(t, f.Nodes[0], "team/app").PushImage("1", 9700, 4000, 4000, 4000)
+		time.Sleep(time.Minute)
+
+		oldIDs := map[string]bool{}
+		for _, n := range f.Nodes {
+			oldIDs[n.ID()] = true
+		}
+		compromised := f.Nodes[0]
+		f.Kill(compromised)
+		f.Remove(compromised)
+		f.RotateTokens()
+		f.Add(nil)
+		time.Sleep(10 * time.Second)
+		testfarm.RestoreCatalog(t, f, adminapi.Restore{PreRotation: true})
+		time.Sleep(time.Minute)
+
+		for _, n := range f.Nodes {
+			if oldIDs[n.ID()] {
+				t.Errorf("%s kept its ID in the new farm; want a new key", n.Name())
+			}
+			testfarm.NoError(t, testfarm.PullImage(t.Context(), n, "farm.internal/team/app", "1"))
+		}
+
+		admin := f.Servers()[0].Admin()
+		list, err := admin.RemoveNode(t.Context(), compromised.ID())
+		if err != nil || len(list.Hosts) != len(f.Nodes) {
+			t.Errorf("RemoveNode(compromised host) = %+v, %v; want %d hosts", list.Hosts, err, len(f.Nodes))
+		}
+		s, err := admin.Status(t.Context(), 5*time.Second)
+		if err != nil || s.Degraded || s.Hosted.Blobs == 0 || s.Hosted.UnderreplicatedBlobs > 0 {
+			t.Errorf("status has warnings %+v, hosted blobs %+v and error %v; want a healthy farm", s.Warnings, s.Hosted, err)
 		}
 	})
 }
