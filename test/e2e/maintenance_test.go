@@ -28,7 +28,7 @@ import (
 )
 
 var strictClients = flag.Bool("strict", false,
-	"in TestMaintenanceUnderLoad, replace the container engines with fast clients that never retry")
+	"in the tests under load, replace the container engines with fast clients that never retry")
 
 const (
 	// baselineFile contains the tag or commit of the previous release.

@@ -1,64 +1,147 @@
-package trust
+package trust_test
 
 import (
-	"crypto/x509"
+	"encoding/json"
+	"errors"
+	"fmt"
 	"log/slog"
+	"maps"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
 	"testing"
 
+	"github.com/pullonce/pullonce/internal/farm/trust"
 	"github.com/pullonce/pullonce/internal/farm/trust/token"
 )
 
-// rotatingServer returns a server that has the first token and then the second.
-func rotatingServer(t *testing.T, secrets ...token.Secret) (server *Trust) {
-	t.Helper()
-	dir := t.TempDir()
-	for _, s := range secrets {
-		var err error
-		server, err = Open(Config{Dir: dir, Name: "server", Token: s.ServerToken().Text()},
-			Deps{Changed: func() {}}, slog.New(slog.DiscardHandler))
-		if err != nil || server.Save() != nil {
-			t.Fatalf("cannot open the server: %v", err)
-		}
+// switchTo restarts h with the given token, and checks that it stays in its farm.
+func (h *host) switchTo(tok token.Token) *host {
+	h.t.Helper()
+	id, origin := h.ID(), h.Origin()
+	h.writeToken(tok.Text())
+	if h.open(); h.ID() != id || h.Origin() != origin || h.LostCatalog() || h.Joined() != nil {
+		h.t.Fatalf("with the %v: ID = %s, Origin = %s, LostCatalog = %v, Joined = %v; want %s, %s, false, nil",
+			tok, h.ID(), h.Origin(), h.LostCatalog(), h.Joined(), id, origin)
 	}
-	return server
+	return h
 }
 
-func TestOnlyTheNewCAFinishesRotation(t *testing.T) {
+func (h *host) finish() {
+	h.t.Helper()
+	_, err := h.FinishRotation(h.t.Context())
+	must(h.t, err)
+}
+
+// A node that has never rotated stores only the fields that earlier releases know, so its data needs no conversion.
+func TestIdentityFormatIsUnchangedBeforeRotation(t *testing.T) {
+	_, address, secret := newFarm(t)
+	var stored map[string]any
+	must(t, json.Unmarshal([]byte(newHost(t, newAgentToken(secret), address).storedIdentity()), &stored))
+
+	want := []string{"ca", "certificate", "farm", "gossip_key", "gossip_key_crc", "id", "key", "name", "server"}
+	if got := slices.Sorted(maps.Keys(stored)); !slices.Equal(got, want) {
+		t.Errorf("fields of identity.json = %v; want %v", got, want)
+	}
+}
+
+func TestRotationRetiresTokens(t *testing.T) {
 	old := token.NewSecret()
-	server := rotatingServer(t, old, old.Next())
-	previous := server.rotation.previous.Load().issuer
-
-	key, _ := newKey()
-	otherKey, _ := newKey()
-	leaf := func(i *issuer, key any, role string) *x509.Certificate {
-		der, _ := i.issueNode(key, role, "")
-		c, _ := x509.ParseCertificate(der)
-		return c
+	next := old.Next()
+	h := newHost(t, old.ServerToken())
+	if role, err := trust.StoredRole(h.cfg.Dir, next.ServerToken()); err != nil || !role.SameFarm {
+		t.Errorf("StoredRole(successor token) = %+v, %v; want the same farm", role, err)
 	}
-	oldLeaf := leaf(previous, &key.PublicKey, roleServer)
-	chains := map[string][]*x509.Certificate{
-		"both CAs":     {oldLeaf, leaf(server.issuer, &key.PublicKey, roleServer)},
-		"old CA":       {oldLeaf},
-		"another key":  {oldLeaf, leaf(server.issuer, &otherKey.PublicKey, roleServer)},
-		"another role": {oldLeaf, leaf(server.issuer, &key.PublicKey, roleAgent)},
+	h.switchTo(next.ServerToken()).finish()
+
+	if _, err := trust.StoredRole(h.cfg.Dir, old.ServerToken()); !errors.Is(err, trust.ErrRetiredToken) {
+		t.Errorf("StoredRole(retired token) = %v; want ErrRetiredToken", err)
 	}
 
-	for _, signer := range []*issuer{previous, server.issuer} {
-		list, _ := signer.sign(finishingEntry(server.Farm()))
-		if err := server.merge(list); err != nil {
-			t.Fatal(err)
-		}
-		for name, chain := range chains {
-			want := signer == previous || name == "both CAs"
-			if _, err := server.verify(chain); (err == nil) != want {
-				t.Errorf("verify(%s) = %v, finished: %v; want accepted: %v", name, err, signer != previous, want)
-			}
-		}
+	literal := h.cfg
+	literal.Token = newAgentToken(old).Text()
+	if _, err := trust.Open(literal, h.deps(), slog.New(slog.DiscardHandler)); !errors.Is(err, trust.ErrRetiredToken) {
+		t.Errorf("Open() with a retired token in trust.token = %v; want ErrRetiredToken", err)
+	}
+
+	h.writeToken(old.ServerToken().Text())
+	if err := h.open().Joined(); !errors.Is(err, trust.ErrRetiredToken) || h.LostCatalog() {
+		t.Errorf("with a retired token in the file: Joined() = %v, LostCatalog() = %v; want ErrRetiredToken, false",
+			err, h.LostCatalog())
+	}
+
+	if _, isOpen := h.switchTo(next.ServerToken()).Rotation(); isOpen {
+		t.Error("the rotation is open again after a restart; want it finished")
 	}
 }
 
-func TestNewServerDoesNotTrustPreviousCA(t *testing.T) {
-	if rotatingServer(t, token.NewSecret().Next()).rotation.previous.Load() != nil {
-		t.Error("a server with an empty data directory trusts the previous CA")
+// A revocation survives the rotation even if the finishing server has not received it (P12).
+func TestRotationLiftsNoRevocation(t *testing.T) {
+	old := token.NewSecret()
+	next := old.Next()
+	finisher := newHost(t, old.ServerToken()).switchTo(next.ServerToken())
+	other := newHost(t, old.ServerToken()).switchTo(next.ServerToken())
+	address := other.serve()
+	agent, revoked := newHost(t, newAgentToken(next), address), newHost(t, newAgentToken(next), address)
+
+	_, err := other.RevokeNode(t.Context(), revoked.ID())
+	must(t, err)
+	must(t, agent.MergeRevocations(other.Revocations()))
+	finisher.finish()
+	for _, h := range []*host{other, agent} {
+		must(t, h.MergeRevocations(finisher.Revocations()))
+		if _, isOpen := h.Rotation(); isOpen || connect(t, revoked, h).err == nil {
+			t.Errorf("server = %v: rotation open = %v, or the revoked agent connected; want neither", h.IsServer(), isOpen)
+		}
+	}
+
+	must(t, finisher.MergeRevocations(other.Revocations()))
+	if nodes, tokens := finisher.open().Revoked(); !slices.Equal(nodes, []string{revoked.ID()}) || len(tokens) > 0 {
+		t.Errorf("Revoked() on the finishing server = %v, %v; want only %s", nodes, tokens, revoked.ID())
+	}
+}
+
+// An agent that switched before the servers gets its new certificate before it connects to one. Otherwise, the end of
+// the rotation would close the connection.
+func TestRotationKeepsConnectionsOfEarlyAgent(t *testing.T) {
+	server, address, old := newFarm(t)
+	next := old.Next()
+	early := newHost(t, newAgentToken(old), address).switchTo(newAgentToken(next))
+	unswitched := newHost(t, newAgentToken(old), address)
+
+	early.join = []string{server.switchTo(next.ServerToken()).serve()}
+	kept, closed := connect(t, early, server), connect(t, unswitched, server)
+	must(t, errors.Join(kept.err, closed.err))
+	server.finish()
+
+	if _, err := kept.server.Write([]byte{0}); err != nil {
+		t.Errorf("Write() to the switched agent after the rotation = %v; want nil", err)
+	}
+	if _, err := closed.server.Write([]byte{0}); err == nil {
+		t.Error("Write() to the unswitched agent after the rotation succeeded; want an error")
+	}
+}
+
+// A server with the old token must never receive a successor token, because an attacker may control it (P12).
+func TestSuccessorTokenIsNotSentToOldServer(t *testing.T) {
+	server, address, old := newFarm(t)
+	agent := newHost(t, newAgentToken(old.Next()), address)
+
+	if err := agent.Joined(); !strings.Contains(fmt.Sprint(err), "does not have the new server token yet") {
+		t.Errorf("Joined() = %v; want an error saying that the server has not switched", err)
+	}
+	if connect(t, agent, server).err == nil {
+		t.Error("a new agent connected under the previous CA before any server had switched; want an error")
+	}
+}
+
+func TestFinishRotationReportsDiskError(t *testing.T) {
+	old := token.NewSecret()
+	h := newHost(t, old.ServerToken()).switchTo(old.Next().ServerToken())
+	must(t, os.Mkdir(filepath.Join(h.cfg.Dir, "trust", "revocations"), 0o700))
+
+	if _, err := h.FinishRotation(t.Context()); !strings.Contains(fmt.Sprint(err), "may reopen") {
+		t.Errorf("FinishRotation() without a writable revocation list = %v; want an error", err)
 	}
 }

@@ -25,10 +25,30 @@ func TestParseRoundTrip(t *testing.T) {
 	}
 }
 
+func TestSuccessorTokensIdentifyPredecessor(t *testing.T) {
+	first := token.NewSecret()
+	second := first.Next()
+	third := second.Next()
+	for _, want := range []token.Token{third.ServerToken(), third.NewAgentToken(time.Now())} {
+		got, err := token.Parse(want.Text())
+		if got != want || err != nil || got.Previous() != second.ServerToken().Farm() {
+			t.Errorf("Parse(text of %v) has predecessor %s and error %v; want the second CA", want, got.Previous(), err)
+		}
+	}
+
+	if agent := second.NewAgentToken(time.Time{}); first.Accepts(agent.ID(), agent.Proof()) {
+		t.Error("Accepts(successor's agent token) = true; want false")
+	}
+}
+
 // If Parse accepted a corrupt token, a member could mistake it for a new token and leave its farm.
 func TestParseRejectsTruncatedOrMistypedToken(t *testing.T) {
 	secret := token.NewSecret()
-	for _, text := range []string{secret.ServerToken().Text(), secret.NewAgentToken(time.Now()).Text()} {
+	next := secret.Next()
+	for _, text := range []string{
+		secret.ServerToken().Text(), secret.NewAgentToken(time.Now()).Text(),
+		next.ServerToken().Text(), next.NewAgentToken(time.Now()).Text(),
+	} {
 		for i := range len(text) {
 			other := "b"
 			if text[i] == 'b' {
