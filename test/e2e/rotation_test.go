@@ -18,6 +18,7 @@ import (
 	"github.com/pullonce/pullonce/internal/farm/trust/token"
 	"github.com/pullonce/pullonce/internal/support/sleep"
 	"github.com/pullonce/pullonce/test/images"
+	"github.com/pullonce/pullonce/test/netfarm"
 	"github.com/pullonce/pullonce/test/process"
 	"github.com/pullonce/pullonce/test/systemtest"
 )
@@ -49,7 +50,11 @@ func TestTokenRotationUnderLoad(t *testing.T) {
 	stopOperator := f.startOperator(early)
 	defer stopOperator()
 
-	f.phase("create the tokens", noFailures, func() { f.runOnLeader("token", "rotate", "--dir", dir) })
+	f.phase("create the tokens", noFailures, func() { // retry until the server has reconnected to the upgraded host
+		f.must(process.Poll(f.ctx, func(context.Context) error {
+			return f.p2pctl(servers[0], "token", "rotate", "--dir", dir)
+		}))
+	})
 	f.phase("switch an agent", noFailures, func() { f.switchTo(early, filepath.Join(dir, "agent.token")) })
 	for _, h := range servers {
 		f.phase("switch "+h.Name(), noFailures, func() { f.switchTo(h, filepath.Join(dir, "server.token")) })
@@ -144,7 +149,11 @@ func (f *rotatingFarm) switchTo(h *managedHost, file string) {
 		}
 		return err
 	}))
-	f.awaitHealthy()
+
+	f.must(process.Poll(f.ctx, func(ctx context.Context) error { // the server that deploys must see h again
+		s, err := f.all[0].node.Status(ctx)
+		return errors.Join(err, netfarm.CheckFarm(s, len(f.running)))
+	}))
 }
 
 // startOperator continuously checks the pin and the block on h, and deploys new images, until stop is called.

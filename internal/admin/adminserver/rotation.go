@@ -75,8 +75,8 @@ func (h *Handler) checkCanRotate(ctx context.Context) error {
 			adminapi.ErrRefused, strings.Join(labels(outdated), ", "))
 	}
 	if len(unreachable) > 0 {
-		return fmt.Errorf("%w: cannot check the release of unreachable hosts; start them, or remove them with "+
-			"p2pctl node rm: %s", adminapi.ErrRefused, strings.Join(labels(unreachable), ", "))
+		return fmt.Errorf("%w: cannot check the release of unreachable hosts; try again when they are running, "+
+			"or remove them with p2pctl node rm: %s", adminapi.ErrRefused, strings.Join(labels(unreachable), ", "))
 	}
 	return nil
 }
