@@ -129,7 +129,8 @@ func (o adminBackend) Pins(ctx context.Context, private bool) (pins []imageapi.P
 	defer cancel()
 	isExpired := func(p imageapi.Pin) bool { return !p.Until.IsZero() && time.Now().After(p.Until) }
 	former, _ := o.n.pins.FormerRules()
-	all := slices.DeleteFunc(append(o.n.rollout.KnownPins(), former...), isExpired) // an idle node may list expired pins
+	all := append(o.n.rollout.KnownPins(), former...)
+	all = slices.DeleteFunc(all, isExpired) // an idle node may still list expired pins
 	pins = slices.DeleteFunc(all, func(p imageapi.Pin) bool {
 		return !private && !o.knownPublic(ctx, p.Name.Repository)
 	})

@@ -60,8 +60,8 @@ func (o adminBackend) Unswitched(ctx context.Context, hosts []member.Member) []m
 }
 
 // FinishRotation implements adminserver.Rotator.
-func (o adminBackend) FinishRotation(ctx context.Context) (int, error) {
-	missed, err := o.n.trust.FinishRotation(ctx)
+func (o adminBackend) FinishRotation(ctx context.Context, switched []member.Member) (int, error) {
+	missed, err := o.n.trust.FinishRotation(ctx, switched)
 	return missed, trustError(err)
 }
 

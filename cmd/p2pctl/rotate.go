@@ -135,9 +135,8 @@ func (a *app) finishRotation(ctx context.Context, force bool) error {
 
 	if len(r.Unswitched) > 0 {
 		a.inform("these hosts are locked out until they run with a new token: %s", strings.Join(r.Unswitched, ", "))
-	} else {
-		a.reportMissed(r.UnnotifiedMembers)
 	}
+	a.reportMissed(r.UnnotifiedMembers)
 	a.inform("on clients that use the CA bundle, replace it with the output of p2pctl ca")
 	return nil
 }

@@ -58,7 +58,7 @@ type FinishedRotation struct {
 	// Unswitched lists the names of the hosts that were unreachable or had no certificate from that CA. It is empty
 	// unless the request was forced.
 	Unswitched        List[string] `json:"unswitched"`
-	UnnotifiedMembers int          `json:"unnotified_members"` // number of live members that could not be notified
+	UnnotifiedMembers int          `json:"unnotified_members"` // number of switched hosts that will be notified later
 }
 
 // Revocation is the result of revoking a node or a token.

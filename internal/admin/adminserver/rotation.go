@@ -19,9 +19,9 @@ type Rotator interface {
 	CABundle(secret token.Secret) (string, error)
 	// Unswitched connects to each host, and returns the hosts that present no certificate from this node's CA.
 	Unswitched(ctx context.Context, hosts []member.Member) []member.Member
-	// FinishRotation retires the previous CA and gossip key. It returns the number of live members that could not be
+	// FinishRotation retires the previous CA and gossip key. It returns how many of the switched hosts could not be
 	// notified.
-	FinishRotation(ctx context.Context) (missed int, err error)
+	FinishRotation(ctx context.Context, switched []member.Member) (missed int, err error)
 }
 
 // rotateTokens returns successor tokens. It stores nothing: a rotation opens on each host when the host gets its token.
@@ -103,14 +103,16 @@ func (h *Handler) finishRotation(ctx context.Context, r *http.Request) (adminapi
 			adminapi.ErrRefused, list.Incomplete)
 	}
 
-	unswitched := labels(h.node.Unswitched(ctx, list.Hosts))
+	unswitched := h.node.Unswitched(ctx, list.Hosts)
 	if len(unswitched) > 0 && !force {
 		return nil, fmt.Errorf("%w: some hosts are unreachable or have not switched to the new tokens; "+
-			"switch them, or add --force to lock them out: %s", adminapi.ErrRefused, strings.Join(unswitched, ", "))
+			"switch them, or add --force to lock them out: %s",
+			adminapi.ErrRefused, strings.Join(labels(unswitched), ", "))
 	}
 
-	result := &adminapi.FinishedRotation{CA: own.CA, Unswitched: unswitched}
-	result.UnnotifiedMembers, err = h.node.FinishRotation(ctx)
+	switched := slices.DeleteFunc(list.Hosts, func(m member.Member) bool { return slices.Contains(unswitched, m) })
+	result := &adminapi.FinishedRotation{CA: own.CA, Unswitched: labels(unswitched)}
+	result.UnnotifiedMembers, err = h.node.FinishRotation(ctx, switched)
 	return result, err
 }
 

@@ -19,7 +19,7 @@ func (rotatingFarm) CABundle(token.Secret) (string, error) { return "bundle", ni
 
 func (rotatingFarm) Unswitched(context.Context, []member.Member) []member.Member { return nil }
 
-func (f rotatingFarm) FinishRotation(ctx context.Context) (int, error) {
+func (f rotatingFarm) FinishRotation(ctx context.Context, _ []member.Member) (int, error) {
 	return 0, f.recordChange(ctx, "finish")
 }
 

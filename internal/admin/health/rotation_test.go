@@ -26,7 +26,8 @@ func TestRotationDegradesFarmAfterOneDay(t *testing.T) {
 				t.Fatalf("rotation = %+v; want CA new, with a and c unswitched", r)
 			}
 			if len(s.Warnings) != 1 || s.Warnings[0].Kind != adminapi.WarnRotation || s.Degraded != wantDegraded {
-				t.Errorf("after %v: warnings = %+v; want one about the rotation, degraded = %v", age, s.Warnings, wantDegraded)
+				t.Errorf("after %v: warnings = %+v; want one about the rotation, degraded = %v",
+					age, s.Warnings, wantDegraded)
 			}
 		}
 	})

@@ -5,6 +5,7 @@ import (
 	"crypto/x509"
 	"fmt"
 	"log/slog"
+	"slices"
 	"time"
 
 	"golang.org/x/sync/errgroup"
@@ -19,9 +20,9 @@ import (
 const minRotationPoll, maxRotationPoll = time.Second, time.Minute
 
 // FinishRotation makes all nodes stop trusting the previous CA and gossip key, which locks out the hosts that
-// Unswitched returns. It needs no quorum, and returns the number of live members that it could not notify. It may
-// return ErrNotServer or token.ErrNoRotation.
-func (t *Trust) FinishRotation(ctx context.Context) (missed int, err error) {
+// Unswitched returns. It needs no quorum. It notifies the switched hosts, whatever gossip reports about them, and
+// returns how many were unreachable. It may return ErrNotServer or token.ErrNoRotation.
+func (t *Trust) FinishRotation(ctx context.Context, switched []member.Member) (missed int, err error) {
 	if t.issuer == nil {
 		return 0, ErrNotServer
 	}
@@ -37,8 +38,7 @@ func (t *Trust) FinishRotation(ctx context.Context) (missed int, err error) {
 		return 0, err
 	}
 
-	// Notify every member, because an announced hash may have been forged with the previous gossip key.
-	missed = t.syncAll(ctx, t.deps.Others(func(*member.Member) bool { return true }))
+	missed = t.syncAll(ctx, slices.DeleteFunc(slices.Clone(switched), t.isExempt))
 	if err := t.alarms.get(diskAlarm); err != nil {
 		return missed, fmt.Errorf("the rotation has finished, but may reopen when this server restarts: %w", err)
 	}
@@ -53,7 +53,7 @@ func (t *Trust) Unswitched(ctx context.Context, hosts []member.Member) []member.
 	checks.SetLimit(parallelSyncs)
 	for i, m := range hosts {
 		checks.Go(func() error {
-			isReady[i] = m.ID == t.identity.ID || t.Blocks(m) || t.hasSwitched(ctx, m)
+			isReady[i] = t.isExempt(m) || t.hasSwitched(ctx, m)
 			return nil
 		})
 	}
@@ -67,6 +67,9 @@ func (t *Trust) Unswitched(ctx context.Context, hosts []member.Member) []member.
 	}
 	return unswitched
 }
+
+// isExempt reports whether a rotation finishes without contacting m.
+func (t *Trust) isExempt(m member.Member) bool { return m.ID == t.identity.ID || t.Blocks(m) }
 
 func (t *Trust) hasSwitched(ctx context.Context, m member.Member) bool {
 	if m.GossipAddr == "" { // only the catalog remembers this host

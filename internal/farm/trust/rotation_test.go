@@ -30,7 +30,7 @@ func (h *host) switchTo(tok token.Token) *host {
 
 func (h *host) finish() {
 	h.t.Helper()
-	_, err := h.FinishRotation(h.t.Context())
+	_, err := h.FinishRotation(h.t.Context(), nil)
 	must(h.t, err)
 }
 
@@ -92,7 +92,8 @@ func TestRotationLiftsNoRevocation(t *testing.T) {
 	for _, h := range []*host{other, agent} {
 		must(t, h.MergeRevocations(finisher.Revocations()))
 		if _, isOpen := h.Rotation(); isOpen || connect(t, revoked, h).err == nil {
-			t.Errorf("server = %v: rotation open = %v, or the revoked agent connected; want neither", h.IsServer(), isOpen)
+			t.Errorf("server = %v: rotation open = %v, or the revoked agent connected; want neither",
+				h.IsServer(), isOpen)
 		}
 	}
 
@@ -141,7 +142,7 @@ func TestFinishRotationReportsDiskError(t *testing.T) {
 	h := newHost(t, old.ServerToken()).switchTo(old.Next().ServerToken())
 	must(t, os.Mkdir(filepath.Join(h.cfg.Dir, "trust", "revocations"), 0o700))
 
-	if _, err := h.FinishRotation(t.Context()); !strings.Contains(fmt.Sprint(err), "may reopen") {
+	if _, err := h.FinishRotation(t.Context(), nil); !strings.Contains(fmt.Sprint(err), "may reopen") {
 		t.Errorf("FinishRotation() without a writable revocation list = %v; want an error", err)
 	}
 }

@@ -62,7 +62,8 @@ func (f ruledFarm) wantListed(want int, n *testfarm.Node) {
 	pins := slices.DeleteFunc(s.Pins, func(p imageapi.Pin) bool { return !p.Former })
 	hasAlarm := testfarm.HasAlarm(n, "previous farm's pins")
 	if len(pins) != want || len(s.FormerBlocks) != want || hasAlarm != (want > 0) {
-		f.t.Errorf("former pins = %v, former blocks = %v, alarm = %v; want %d of each", pins, s.FormerBlocks, hasAlarm, want)
+		f.t.Errorf("former pins = %v, former blocks = %v, alarm = %v; want %d of each",
+			pins, s.FormerBlocks, hasAlarm, want)
 	}
 }
 
@@ -173,7 +174,8 @@ func TestFormerPinServesOnlyUpstreamContent(t *testing.T) {
 		local := testfarm.RandomImage(t, 9511, "amd64")
 		archive := testfarm.LayoutOf(t, local, "docker.io/"+testfarm.WebStable).Tar(t)
 		testfarm.ImportInto(t, f, archive, imageapi.Import{})
-		testfarm.RunImageCommand(t, f, imageapi.SetPin, testfarm.WebStable+"@"+local.Digest.String(), imageapi.Request{})
+		name := testfarm.WebStable + "@" + local.Digest.String()
+		testfarm.RunImageCommand(t, f, imageapi.SetPin, name, imageapi.Request{})
 		for _, n := range f.Nodes {
 			testfarm.NoError(t, testfarm.PullImage(t.Context(), n, testfarm.Web, "stable"))
 		}

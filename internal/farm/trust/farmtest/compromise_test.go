@@ -234,7 +234,8 @@ func TestRecoveryWorksWithNewNodeIDs(t *testing.T) {
 		}
 		s, err := admin.Status(t.Context(), 5*time.Second)
 		if err != nil || s.Degraded || s.Hosted.Blobs == 0 || s.Hosted.UnderreplicatedBlobs > 0 {
-			t.Errorf("status has warnings %+v, hosted blobs %+v and error %v; want a healthy farm", s.Warnings, s.Hosted, err)
+			t.Errorf("status has warnings %+v, hosted blobs %+v and error %v; want a healthy farm",
+				s.Warnings, s.Hosted, err)
 		}
 	})
 }

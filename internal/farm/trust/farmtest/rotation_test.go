@@ -378,7 +378,8 @@ func TestRotationRaisesNoAlarmWhileOpen(t *testing.T) {
 		time.Sleep(30 * time.Second)
 		s, err := server.Admin().Status(t.Context(), time.Second)
 		if err != nil || s.Degraded || s.Trust.Rotation == nil {
-			t.Errorf("Status() has warnings %+v and error %v; want an open rotation that is only a notice", s.Warnings, err)
+			t.Errorf("Status() has warnings %+v and error %v; want an open rotation that is only a notice",
+				s.Warnings, err)
 		}
 		for _, reason := range []string{"unknown_ca", "other", "disconnected"} {
 			if got := f.Sum(`p2pd_trust_refused_total{reason="` + reason + `"}`); got != 0 {
