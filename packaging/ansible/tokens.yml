@@ -1,6 +1,7 @@
-# Rotates the server and agent tokens. If the playbook fails, run it again: it resumes with the same new tokens.
+# Replaces the tokens after a compromise, which moves the hosts to a new farm. If the playbook fails, run it again: it
+# resumes with the same new tokens. For a planned rotation, use rotate.yml.
 
-- name: Rotate the tokens on all hosts
+- name: Replace the tokens on all hosts
   hosts: pullonce_servers:pullonce_agents
   any_errors_fatal: true
   become: true
@@ -12,7 +13,7 @@
         fail_msg: Run this playbook without --limit. Any host that kept its old token would be disconnected from the farm.
         quiet: true
 
-    - name: Rotate the tokens
+    - name: Replace the tokens
       ansible.builtin.import_role:
         name: pullonce
-        tasks_from: rotate
+        tasks_from: replace_tokens

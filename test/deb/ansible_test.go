@@ -223,10 +223,11 @@ func TestAnsibleManagesFarmFromInstallToRemoval(t *testing.T) {
 	install := nextPlay(page, "install.yml")
 	settings := page.Next("pullonce_config")
 	page.Next("pullonce_secret_files") // TestAnsibleProtectsHostsInUse runs this example
-	page.Next("pullonce_users") // TestAnsibleManagesUsers runs this example
+	page.Next("pullonce_users")        // TestAnsibleManagesUsers runs this example
 	upgrade := nextPlay(page, "upgrade.yml")
 	reboot := nextPlay(page, "reboot.yml")
 	remove := strings.TrimSuffix(nextPlay(page, "remove.yml"), " --limit 10.0.0.29")
+	page.Next("rotate.yml") // TestAnsibleRotatesTokensInService runs this playbook
 	rotate := nextPlay(page, "tokens.yml")
 
 	firstBoot := cloudInitScript(t, readFile(t, userData))

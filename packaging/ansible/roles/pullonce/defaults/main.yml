@@ -62,7 +62,7 @@ pullonce_original_layers: null
 # servers.
 pullonce_drain: true
 
-# Whether tokens.yml restores pushed images, pins and users from the old catalog after rotating the tokens.
+# Whether tokens.yml restores pushed images, pins and users from the old catalog after replacing the tokens.
 pullonce_restore: true
 
 # URL of the node's admin API. The role connects to it from the managed host.

@@ -46,5 +46,5 @@
           - pullonce_fields[1] not in pullonce_trust | map(attribute='revoked_tokens') | flatten
         fail_msg: >-
           A token in {{ pullonce_token_dir }} is revoked, or a server belongs to another farm. Copy the current tokens to
-          that directory. If tokens.yml has failed, run it again. To move a server to this farm, run p2pctl join SEED --force on it.
+          that directory. If rotate.yml or tokens.yml has not finished, run it again. To move a server to this farm, run p2pctl join SEED --force on it.
         quiet: true

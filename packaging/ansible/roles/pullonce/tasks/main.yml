@@ -36,6 +36,7 @@
     - name: Generate the tokens
       ansible.builtin.import_tasks: init.yml
       vars:
+        pullonce_token_command: init
         pullonce_token_source: "{{ pullonce_token_dir }}"
       when: not ansible_check_mode
 

@@ -3,6 +3,11 @@
 
 pullonce_token_name: "{{ 'server' if inventory_hostname in groups.pullonce_servers else 'agent' }}.token"
 
+# rotate.yml keeps the new tokens here until the rotation is finished. An agent token has the fingerprints of both CAs.
+pullonce_successor_dir: "{{ pullonce_token_dir }}/successor"
+pullonce_successor_ca: "{{ lookup('ansible.builtin.file', pullonce_successor_dir ~ '/agent.token').split('.')[2] }}"
+pullonce_previous_ca: "{{ lookup('ansible.builtin.file', pullonce_successor_dir ~ '/agent.token').split('.')[4] }}"
+
 # The server that runs commands for the whole farm. --limit can exclude a server that is down.
 pullonce_first_server: "{{ groups.pullonce_servers | select('in', ansible_play_hosts_all) | first | default('') }}"
 

@@ -11,21 +11,13 @@
 
     - name: Generate the new tokens
       ansible.builtin.import_tasks: init.yml
+      vars:
+        pullonce_token_command: init
       when: (pullonce_token_source ~ '/server.token') is not file
       run_once: true # noqa: run-once[task]
 
-    - name: Write the token
-      ansible.builtin.import_tasks: token.yml
-
-    # The third field of an agent token is the fingerprint of the farm's CA.
-    - name: Wait until the node uses the new token
-      ansible.builtin.uri:
-        url: "{{ pullonce_admin_url }}/v1/node"
-        use_proxy: false
-      register: pullonce_node
-      until: pullonce_node.json.trust.ca | default('') == lookup('ansible.builtin.file', pullonce_token_source ~ '/agent.token').split('.')[2]
-      retries: "{{ pullonce_ready_retries }}"
-      delay: 2
+    - name: Give the node its new token
+      ansible.builtin.import_tasks: switch_token.yml
 
     # Nodes do not become ready until the catalog is restored, unless the old catalog was empty.
     - name: Wait until the new farm has formed
@@ -37,7 +29,7 @@
       retries: "{{ pullonce_ready_retries }}"
       delay: 2
 
-- name: Finish the rotation
+- name: Finish the recovery
   run_once: true # noqa: run-once[task]
   block:
     - name: Restore pushed images, pins and users
@@ -55,8 +47,9 @@
         var: pullonce_restored.stdout_lines
       when: pullonce_restore | bool
 
+    # The tokens of an unfinished rotation belong to the old farm.
     - name: Replace the old tokens on the control node
-      ansible.builtin.shell: mv next/agent.token next/server.token . && rmdir next
+      ansible.builtin.shell: mv next/agent.token next/server.token . && rmdir next && rm -rf successor
       args:
         chdir: "{{ pullonce_token_dir }}"
       changed_when: true
