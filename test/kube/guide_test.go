@@ -10,9 +10,9 @@ import (
 	"testing"
 )
 
-// rotateCommand identifies the guide's Helm command that generates new tokens, which is the only upgrade without
+// newTokensCommand identifies the guide's Helm command that generates new tokens, which is the only upgrade without
 // further flags.
-const rotateCommand = "reuse-values\n"
+const newTokensCommand = "reuse-values\n"
 
 // guideCommand returns the first command in docs/kubernetes.md that contains text, adapted to the test cluster. It
 // skips commands that download the released chart.

@@ -119,7 +119,7 @@ func (l lifecycle) allSteps() []step {
 		{"replace all nodes", l.replaceNodes},
 		{"pull with a Secret", l.pullRestrictedImage},
 		{"inject faults", l.injectFaults},
-		{"rotate tokens", l.rotateTokens},
+		{"replace tokens", l.replaceTokens},
 		{"back up", l.backUp},
 		{"uninstall", l.uninstall},
 		{"clean up node manually", l.cleanUpMissedNode},
@@ -427,12 +427,12 @@ func (l lifecycle) setUpWrongDirectory(t *testing.T) {
 	}
 }
 
-func (l lifecycle) rotateTokens(t *testing.T) {
+func (l lifecycle) replaceTokens(t *testing.T) {
 	printCA := guideCommand(t, "p2pctl ca\n")
 	oldCA := l.run(t, "sh", "-c", printCA)
 
-	l.runFromGuide(t, "delete secret")
-	l.runFromGuide(t, rotateCommand)
+	l.runFromGuide(t, "delete secret pullonce-server-token")
+	l.runFromGuide(t, newTokensCommand)
 	// Annotate the pods so that the kubelet reloads their Secrets immediately instead of up to 90 seconds later. Retry,
 	// because kubectl fails if Kubernetes concurrently deletes a pod from a replaced node.
 	eventually(t, "all pods are annotated", func(ctx context.Context) error {

@@ -20,7 +20,7 @@ func TestGuideHelmCommandsHandleUnusualReleases(t *testing.T) {
 	c.runFromGuide(t, "helm upgrade --install", install...)
 
 	t.Run("rotate tokens with null value", func(t *testing.T) {
-		c.runFromGuide(t, rotateCommand, "--no-hooks")
+		c.runFromGuide(t, newTokensCommand, "--no-hooks")
 
 		got := c.run(t, "kubectl", "get", "daemonset/pullonce-agent", "-o", "jsonpath={..tolerations}")
 		if strings.Contains(got, "Exists") {
