@@ -979,6 +979,12 @@ components:
       type: object
     OrdersResponse:
       properties:
+        earlier:
+          additionalProperties:
+            items:
+              type: string
+            type: array
+          type: object
         images:
           items:
             $ref: '#/components/schemas/p2pengineapi.Order'
