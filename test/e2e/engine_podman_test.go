@@ -43,7 +43,7 @@ func (f *engineFarm) checkSignaturePolicy(h *engineHost) {
 	setDefault := func(requirements string) {
 		policy := fmt.Sprintf(`{"default": %s, "transports": {"docker": {
 			"docker.io/team": %s, "docker.io/team/unsigned": %[3]s,
-			"farm.internal:5000/team/signed": %[3]s, "farm.internal:5000/team/unsigned": %[3]s
+			"farm.internal:5000/team/signed": %[3]s, "farm.internal/team/unsigned": %[3]s
 		}}}`, requirements, accept, signedBy)
 		f.must(os.WriteFile(h.PodmanPolicyFile(), []byte(policy), 0o644))
 	}

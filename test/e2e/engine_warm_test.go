@@ -121,8 +121,20 @@ func dockerHost(programs string, config map[string]any) engineStarter {
 	}
 }
 
+// hostedNames lets Podman pull hosted images with and without the port in their names.
+const hostedNames = `
+[[registry]]
+location = "farm.internal:5000"
+insecure = true
+
+[[registry]]
+prefix = "farm.internal"
+location = "farm.internal:5000"
+insecure = true
+`
+
 func podmanHost(ctx context.Context, h *engineHost) error {
-	p, err := h.NewPodman(mirrors + "[[registry]]\nlocation = \"farm.internal:5000\"\ninsecure = true\n")
+	p, err := h.NewPodman(mirrors + hostedNames)
 	if err != nil {
 		return err
 	}
