@@ -108,7 +108,7 @@ func (p podman) pullRealName(ctx context.Context, s setup, repo oci.Repository, 
 		}
 	}
 
-	// Use root's credentials. A hosted image needs them if the farm has an external token service, which rejects grants.
+	// Use root's credentials. A hosted image needs them with an external token service, which rejects grants.
 	if err := p.pullWith(ctx, query, nil); err != nil {
 		return fmt.Errorf("pull %s under Podman's signature policy: %w", name, cmp.Or(grantErr, err))
 	}

@@ -36,7 +36,8 @@ func TestAnsibleRotatesTokensInService(t *testing.T) {
 	control := newController(t, tools, hosts)
 	control.write(t, "inventory.yml", fmt.Sprintf("pullonce_servers: {hosts: {%s: , %s: , %s: }}\n"+
 		"pullonce_agents: {hosts: {%s: }}\nall: {vars: {pullonce_p2pengine: true, "+
-		"pullonce_config: {upstreams: {docker.io: {tag_ttl: 1s}}}}}\n", a.Addr(), hosts[1].Addr(), c.Addr(), agent.Addr()))
+		"pullonce_config: {upstreams: {docker.io: {tag_ttl: 1s}}}}}\n",
+		a.Addr(), hosts[1].Addr(), c.Addr(), agent.Addr()))
 	control.run(t, "cp "+packages+"/pullonce_1_*.deb bin; "+install+"; cp -r pullonce-tokens old-tokens")
 
 	pinned := addImage(t, dockerHub, "library/app", "1", 1)

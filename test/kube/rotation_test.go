@@ -194,7 +194,8 @@ func (l lifecycle) awaitRejection(t *testing.T, name, token string) {
 	})
 
 	hosts := l.run(t, "kubectl", "exec", "pullonce-server-0", "--", "p2pctl", "node", "ls", "-o", "json")
-	if !strings.Contains(hosts, l.nodes["n1"].Addr().String()+":") || strings.Contains(hosts, host.Addr().String()+":") {
+	isListed := func(h *netfarm.Host) bool { return strings.Contains(hosts, h.Addr().String()+":") }
+	if !isListed(l.nodes["n1"].Host) || isListed(host) {
 		t.Errorf("hosts of the farm:\n%s\nwant n1, and none at %s", hosts, host.Addr())
 	}
 }
