@@ -1,5 +1,5 @@
-# Writes the two tokens that "p2pctl pullonce_token_command" generates to pullonce_token_source. The command runs on a
-# server, so the control node does not need p2pctl.
+# Generates two tokens with the subcommand in pullonce_token_command, and writes them to pullonce_token_source. The
+# command runs on a server, so the control node does not need p2pctl.
 - name: Generate the tokens on a server
   ansible.builtin.command: p2pctl {{ pullonce_token_command }} -o json
   delegate_to: "{{ pullonce_first_server or groups.pullonce_servers | first }}" # run_once alone could choose an agent
