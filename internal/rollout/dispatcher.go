@@ -26,6 +26,8 @@ const (
 	p2pengineReportTTL = 2 * p2pengineapi.MaxWait
 	// tagWait is how long a pin change waits for p2pengine to update the engine's tags.
 	tagWait = 20 * time.Second
+	// reconnectWait is how long after the node's start p2pengine may still be reconnecting. It retries every 2 seconds.
+	reconnectWait = 5 * time.Second
 )
 
 // A Dispatcher handles this node's communication with p2pengine. It stores p2pengine's latest report and computes its
@@ -36,6 +38,7 @@ type Dispatcher struct {
 	warmer   *Warmer
 	applied  *appliedPins
 	grantKey []byte
+	started  time.Time
 	changed  *signal // shared with the Warmer; also broadcasts when the report or orders may have changed
 
 	mu         sync.Mutex
@@ -54,6 +57,11 @@ func (d *Dispatcher) lastReport() p2pengineapi.Report {
 		return p2pengineapi.Report{}
 	}
 	return d.report
+}
+
+// awaitReconnect waits for p2pengine's first report if the node has only just started.
+func (d *Dispatcher) awaitReconnect(ctx context.Context) {
+	d.changed.await(ctx, reconnectWait-time.Since(d.started), func() bool { return d.lastReport().Engine != "" })
 }
 
 func (d *Dispatcher) setReport(r p2pengineapi.Report) {

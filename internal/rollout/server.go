@@ -68,6 +68,10 @@ func (s *server) Check(ctx context.Context, q *rolloutpb.HostRequest) (*rolloutp
 		return nil, err
 	}
 	s.follower.deployments.addAttempt(images, q)
+	if q.GetEngine() {
+		s.dispatcher.awaitReconnect(ctx)
+	}
+
 	err = s.warmer.check(ctx, images, q.GetPlatforms())
 	if isFinal(err) {
 		return s.withEngine(&rolloutpb.HostReply{Error: errorText(err), Final: true}, images), nil

@@ -55,6 +55,7 @@ func New(cfg Config, pins *Pins, deps Deps, log *slog.Logger) *Service {
 		warmer:   s.Warmer,
 		applied:  &appliedPins{store: e.deps.Store, log: e.log},
 		grantKey: []byte(rand.Text()),
+		started:  time.Now(),
 		changed:  s.Warmer.changed,
 	}
 

@@ -165,7 +165,7 @@ func (l lifecycle) deployFromRunningServer(ctx context.Context, image *images.Im
 		}
 
 		_, err := l.try(ctx, "sh", "-c", "kubectl exec "+name+" -- p2pctl warm team/web:stable@"+image.Digest.String()+
-			" --engine --pin --hosts role=agent --timeout 2m || [ $? = 3 ]")
+			" --engine --pin --hosts role=agent --timeout 2m >&2 || [ $? = 3 ]")
 		if err == nil || instance(name) == before {
 			return err
 		}

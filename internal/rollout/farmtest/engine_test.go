@@ -488,3 +488,27 @@ func TestStatusWarnsAboutUnlistedCertificate(t *testing.T) {
 		}
 	})
 }
+
+// p2pengine needs a moment to reconnect to a node that has restarted, which must not fail a deployment.
+func TestWarmWaitsForP2pengineAfterRestart(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.RolloutFarm(t, 4)
+		image := testfarm.WebImageRef(testfarm.PutImage(t, f, 2840, testfarm.Web, "stable", 2048))
+		node := f.Nodes[3]
+		node.Restart()
+
+		reported := make(chan error)
+		go func() {
+			time.Sleep(2 * time.Second)
+			_, err := node.Admin().EngineOrders(t.Context(), p2pengineapi.Report{Engine: "docker"})
+			reported <- err
+		}()
+		time.Sleep(time.Second)
+
+		r := testfarm.RunImageCommand(t, f, imageapi.Warm, image.String(),
+			imageapi.Request{TTLSeconds: testfarm.Hour, Engine: true, Hosts: node.Name(), MinHostsPercent: 100})
+		if err := <-reported; err != nil || !r.Started {
+			t.Errorf("report = %v, started = %t, hosts = %+v; want the job to start", err, r.Started, r.Hosts)
+		}
+	})
+}
