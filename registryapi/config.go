@@ -70,8 +70,8 @@ type Config struct {
 	// OnUnknownUpstream, if non-nil, is called when a client requests an image from a registry that is not a configured
 	// upstream.
 	OnUnknownUpstream func(registry string)
-	// OnPlainLogin, if non-nil, is called when a local client sends credentials to the hosted prefix in plain HTTP, on a
-	// port that also accepts TLS.
+	// OnPlainLogin, if non-nil, is called when a local client sends credentials to the hosted prefix in plain HTTP, on
+	// a port that also accepts TLS.
 	OnPlainLogin func(userAgent string)
 	// TLS, if non-nil, enables TLS. Loopback connections normally remain unencrypted (see Listener).
 	TLS *tls.Config

@@ -52,8 +52,8 @@ func newHostedHost(t *testing.T, deb string) *hostedHost {
 }
 
 func (e *hostedHost) join(flags string) {
-	e.host.run(fmt.Sprintf("p2pctl join --server --expect 1 --token-file /root/tokens/server.token --reload-timeout 3m "+
-		"%s %s", flags, e.host.Addr()))
+	e.host.run(fmt.Sprintf("p2pctl join --server --expect 1 --token-file /root/tokens/server.token "+
+		"--reload-timeout 3m %s %s", flags, e.host.Addr()))
 	e.host.run("echo long-secret | p2pctl user add alice")
 }
 
@@ -111,7 +111,8 @@ func TestJoinSetsUpHostedImages(t *testing.T) {
 			h.run("test ! -e /etc/docker/certs.d/ghcr.io && test ! -e /etc/docker/certs.d/_default")
 
 			h.run("cp /root/daemon.json /etc/docker && " + refreshNow + " && test ! -e /root/queried")
-			h.run(listEngineFiles + " | grep -v undo.json >/root/now && grep -v undo.json /root/files | diff /root/now -")
+			h.run(listEngineFiles + " | grep -v undo.json >/root/now")
+			h.run("grep -v undo.json /root/files | diff /root/now -")
 			h.run("mv /root/docker /usr/bin")
 		}},
 		{"reboot restores the name", func(t *testing.T) {
@@ -172,7 +173,7 @@ func (e *hostedHost) testRemovedName(t *testing.T) {
 
 	for _, command := range []string{podmanLogin, "podman pull farm.internal/team/app:1"} {
 		if connections, requests := e.attempt(command); connections == 0 || len(requests) > 0 {
-			t.Errorf("%s made %d connections to the impostor, with the requests %q; want at least one, without requests",
+			t.Errorf("%s made %d connections to the impostor, with requests %q; want at least one, without requests",
 				command, connections, requests)
 		}
 	}

@@ -67,7 +67,8 @@ func TestChartKeepsExistingMirror(t *testing.T) {
 		}
 	}
 	l.apply(t, `{apiVersion: v1, kind: Pod, metadata: {name: app, labels: {app: "1"}}, spec: {hostNetwork: true,
-  terminationGracePeriodSeconds: 0, automountServiceAccountToken: false, containers: [{name: a, image: "team/app:1"}]}}`)
+  terminationGracePeriodSeconds: 0, automountServiceAccountToken: false,
+  containers: [{name: a, image: "team/app:1"}]}}`)
 	l.awaitPods(t, "app=1", 1)
 	id := l.run(t, "kubectl", "get", "pod", "app", "-o", "jsonpath={.status.containerStatuses[0].imageID}")
 	if !strings.HasSuffix(id, approved.Digest.String()) {

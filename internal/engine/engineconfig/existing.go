@@ -94,8 +94,8 @@ func (e Engine) existingMirror(
 
 	for _, address := range s.mirrors {
 		target, err := parseMirror(address)
-		if err != nil || isRegistryURL(address, upstreamOf(registry)) { // mirror lists often include the registry itself
-			continue
+		if err != nil || isRegistryURL(address, upstreamOf(registry)) {
+			continue // mirror lists often include the registry itself
 		}
 
 		target.User = nil

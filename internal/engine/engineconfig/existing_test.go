@@ -110,8 +110,10 @@ func TestPodKeepsMirrorThatIsDownAtRestart(t *testing.T) {
 
 func TestPodFollowsLaterDefaultMirror(t *testing.T) {
 	dir := t.TempDir()
-	if !startPod(t, dir) || !startPod(t, dir) {
-		t.Fatal("node is not the first host after two starts without another mirror")
+	for i := range 2 {
+		if !startPod(t, dir) {
+			t.Fatalf("node is not the first host after start %d without another mirror", i+1)
+		}
 	}
 
 	editFile(t, filepath.Join(dir, defaultDir, hostsFile), "", "[host.'"+serveStatus(t, 404, "{}")+"']\n")

@@ -98,7 +98,8 @@ func TestHostedSetupIsStableAndReversible(t *testing.T) {
 			t.Errorf("%s: files = %q; want %s, and a line in /etc/hosts except for containerd", name, files, file)
 		}
 		// These settings would remain if another program removed the line from /etc/hosts.
-		if allowsHTTP(podmanFilesOf(t, e).effective, "farm.internal") || mentions(files, "http://farm.internal") != nil {
+		podmanAllowsHTTP := allowsHTTP(podmanFilesOf(t, e).effective, "farm.internal")
+		if podmanAllowsHTTP || mentions(files, "http://farm.internal") != nil {
 			t.Errorf("%s: files = %q; want no plain HTTP for the name", name, files)
 		}
 
@@ -108,7 +109,8 @@ func TestHostedSetupIsStableAndReversible(t *testing.T) {
 			}
 		}
 
-		apply(t, hosted(e), Mirror{Address: "127.0.0.1:5001", Upstreams: mirror.Upstreams, HostedPrefix: "other.example"})
+		moved := Mirror{Address: "127.0.0.1:5001", Upstreams: mirror.Upstreams, HostedPrefix: "other.example"}
+		apply(t, hosted(e), moved)
 		for _, outdated := range []string{"farm.internal", "localhost:5000", "127.0.0.1:5000"} {
 			if paths := mentions(etcFiles(t, e), outdated); paths != nil {
 				t.Errorf("%s: %v still mention %s after the prefix and port have changed", name, paths, outdated)
@@ -340,9 +342,11 @@ func TestSurveyReportsHostedSettings(t *testing.T) {
 	}{
 		"set up":       {setUp, ""},
 		"missing line": {setUp.with("etc/hosts", localhostLine), "no longer points farm.internal"},
-		"other prefix": {setUp.with("etc/pullonce/hosted.json", strings.ReplaceAll(record, "farm.", "a.")), "a.internal"},
-		"BuildKit":     {setUp.with(buildKitConfig[1:], "[registry.'farm.internal:5000']\nhttp = true"), "BuildKit"},
-		"Podman":       {podman, ""},
+		"other prefix": {
+			setUp.with("etc/pullonce/hosted.json", strings.ReplaceAll(record, "farm.", "a.")), "a.internal",
+		},
+		"BuildKit": {setUp.with(buildKitConfig[1:], "[registry.'farm.internal:5000']\nhttp = true"), "BuildKit"},
+		"Podman":   {podman, ""},
 		"namespace": {
 			podman.with("etc/containers/registries.conf", "[[registry]]\nlocation = 'docker.io/library'"),
 			"ignore pins and blocks for docker.io/library",

@@ -151,8 +151,8 @@ func (e Engine) checkDockerWithLine(ctx context.Context, m Mirror, proxies ...pr
 
 	docker := Engine{Dir: e.etcPath("/etc/docker")}
 	if e.hasRegistryProxy() {
-		return fmt.Errorf("with the registry proxy, Docker would send the password for %s to this host's port 80 after "+
-			"a failed login: if that port is safe, add the name to %s yourself", m.HostedPrefix, etchosts.Path)
+		return fmt.Errorf("with the registry proxy, Docker would send the password for %s to this host's port 80 "+
+			"after a failed login: if that port is safe, add the name to %s yourself", m.HostedPrefix, etchosts.Path)
 	}
 	for _, port := range []string{"", "[:_]*"} {
 		certificates, _ := filepath.Glob(filepath.Join(dockerHostsDir(docker), m.HostedPrefix+port, "*.crt"))
@@ -203,7 +203,8 @@ func (l *changeList) addToName(ctx context.Context, e Engine, m Mirror, old host
 // removeFromName reverts addToName. The line and the certificate remain while another client needs them.
 func (l *changeList) removeFromName(e Engine, old hostedName) error {
 	next := old
-	next.Clients = slices.DeleteFunc(slices.Clone(old.Clients), func(c string) bool { return c == filepath.Base(e.Dir) })
+	client := filepath.Base(e.Dir)
+	next.Clients = slices.DeleteFunc(slices.Clone(old.Clients), func(c string) bool { return c == client })
 
 	if !next.needsLine() {
 		if err := l.set("", e.etcPath(HostedCertificateFile), Content{}); err != nil {

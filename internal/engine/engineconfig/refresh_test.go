@@ -39,7 +39,10 @@ func TestRefreshFollowsLaterSettings(t *testing.T) {
 	// After the operator creates file, derived must contain has, and must not contain lacks.
 	for _, c := range []struct{ engine, file, text, derived, has, lacks string }{
 		{"podman", "registries.conf", entry + "blocked = true\n", dropIn, "docker.io", "ghcr.io"},
-		{"podman", "registries.conf.d/a.conf", "[[registry]]\nprefix = '*.io'\nlocation = 'a.test'", dropIn, "", "ghcr.io"},
+		{
+			"podman", "registries.conf.d/a.conf", "[[registry]]\nprefix = '*.io'\nlocation = 'a.test'",
+			dropIn, "", "ghcr.io",
+		},
 		{"podman", "registries.conf", entry + other, dropIn, "docker.io", "ghcr.io"},
 		{"podman", "registries.rootful.conf.d/a.conf", entry + "blocked = true\n", dropIn, "docker.io", "ghcr.io"},
 		{"podman", "registries.conf", entry + "insecure = false\n", dropIn, "insecure = false", "a.example"},
@@ -63,7 +66,8 @@ func TestRefreshFollowsLaterSettings(t *testing.T) {
 		editFile(t, filepath.Join(e.Dir, c.file), "", c.text)
 		refresh(t, e)
 		if got := textOf(t, e.Dir, c.derived); !strings.Contains(got, c.has) || strings.Contains(got, c.lacks) {
-			t.Errorf("%s after adding %q to %s = %q; want %q without %q", c.derived, c.text, c.file, got, c.has, c.lacks)
+			t.Errorf("%s after adding %q to %s = %q; want %q without %q",
+				c.derived, c.text, c.file, got, c.has, c.lacks)
 		}
 
 		must(t, os.Remove(filepath.Join(e.Dir, c.file)))

@@ -103,7 +103,8 @@ func TestSetupKeepsPodman6Rules(t *testing.T) {
 		if reason := podmanFilesOf(t, e).unmirroredReason(e, "ghcr.io"); !strings.Contains(reason, name) {
 			t.Errorf("reason for skipping ghcr.io = %q; want it to mention %s", reason, name)
 		}
-		if reason := podmanFilesOf(t, e).unmirroredReason(e, "eu.ghcr.io"); (reason != "") != strings.Contains(text, wildcard) {
+		reason := podmanFilesOf(t, e).unmirroredReason(e, "eu.ghcr.io")
+		if (reason != "") != strings.Contains(text, wildcard) {
 			t.Errorf("reason for skipping eu.ghcr.io with %q = %q; want one only for a wildcard", text, reason)
 		}
 	}
@@ -224,7 +225,8 @@ location = "corp.test"`,
 func TestPodmanKeepsWorkingNamespaceMirror(t *testing.T) {
 	address := strings.TrimPrefix(serveStatus(t, 404, "{}"), "http://")
 	e := podmanWithFiles(t, map[string]string{"etc/containers/registries.conf": fmt.Sprintf(
-		"[[registry]]\nlocation = 'docker.io/library'\nmirror = [{location = '%s/library', insecure = true}]", address)})
+		"[[registry]]\nlocation = 'docker.io/library'\nmirror = [{location = '%s/library', insecure = true}]",
+		address)})
 	e.inspect = inspectRegistries
 
 	found := e.ExistingMirrors(t.Context(), mirror, nil, false)

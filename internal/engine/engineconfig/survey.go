@@ -120,8 +120,8 @@ func (s Survey) HasLostMirror(pinned []string) bool {
 	return false
 }
 
-// PinProblem returns a SetupProblem if the operator's settings make Podman or CRI-O bypass the node for one of the given
-// repositories, which have pinned tags. Otherwise it returns "".
+// PinProblem returns a SetupProblem if the operator's settings make Podman or CRI-O bypass the node for one of the
+// given repositories, which have pinned tags. Otherwise it returns "".
 func (s Survey) PinProblem(pinned []oci.Repository) string {
 	for _, prefix := range s.replaced {
 		hasPrefix := func(repo oci.Repository) bool { return strings.HasPrefix(repo.String()+"/", prefix+"/") }

@@ -74,7 +74,8 @@ func TestWithMirrorsUsesFirstForTags(t *testing.T) {
 	derived := entry["a.test"].WithMirrors("a.test", registriesconf.Entry{}, entry["a.test"].Mirrors()...)
 
 	mirrors := derived.Mirrors()
-	if derived["mirror-by-digest-only"] != nil || len(mirrors[0]) > 0 || mirrors[1]["pull-from-mirror"] != "digest-only" {
+	if derived["mirror-by-digest-only"] != nil || len(mirrors[0]) > 0 ||
+		mirrors[1]["pull-from-mirror"] != "digest-only" {
 		t.Errorf("WithMirrors = %v; want only the second mirror restricted to digests", derived)
 	}
 }
