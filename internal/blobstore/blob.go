@@ -77,7 +77,7 @@ func (b *Blob) ReadPiece(ctx context.Context, i int, buf []byte) (int, error) {
 
 	// The receiver would reject a damaged piece too, but this node would then keep offering its damaged copy.
 	if !v.sums.matches(i, buf[:n]) {
-		if err := v.recheck(ctx, b.file, i); err != nil {
+		if err := v.recheckPiece(ctx, b.file, i); err != nil {
 			return 0, fmt.Errorf("read piece %d of %s: %w", i, b.Digest(), err)
 		}
 	}

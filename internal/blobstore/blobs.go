@@ -278,7 +278,7 @@ func (b *blobs) saveToIndex(e *entry) {
 // install moves file into the store as a committed blob with metadata m and piece list l, which must be complete. On a
 // disk error, file is left in place. The caller must have verified and synced the file, and must hold the digest's
 // lock. For sums, see checker.setVerified.
-func (b *blobs) install(l *piece.List, sums pieceSums, file string, m metadata) error {
+func (b *blobs) install(l *piece.List, sums *pieceSums, file string, m metadata) error {
 	d := l.Digest()
 	if old := b.hidden(d); old != nil { // keep the hosted flag and repository links of the replaced blob
 		if old.flaw.Load().lacksMetadata {

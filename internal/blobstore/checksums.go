@@ -4,31 +4,95 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"iter"
 	"os"
 	"sync/atomic"
 	"time"
 
 	"github.com/pullonce/pullonce/internal/blobstore/disk"
+	"github.com/pullonce/pullonce/internal/blobstore/piece"
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
 const (
-	// checksumStep is the size of each read for a checksum. It is small enough to stay in the CPU's cache.
-	checksumStep = 128 << 10
-	// maxChecksumReads limits these concurrent reads, to bound memory use. It exceeds the number of cores, so that
+	// blockSize is the number of bytes that one checksum covers, and therefore the least that a range request reads. A
+	// block fits in the CPU's cache, and the checksums of a 1 MiB piece take as much memory as its midstate.
+	blockSize = 128 << 10
+	// maxChecksumReads limits concurrent reads of blocks, to bound memory use. It exceeds the number of cores, so that
 	// clients whose data is not in the page cache do not delay other clients.
 	maxChecksumReads = 64
 )
 
-// pieceSums holds the CRC-32C of each piece that has matched its hash, or 0 if the checksum is unknown. A checksum
-// finds new damage at a fraction of the cost of a hash. It is not saved, because a restart repeats the verification.
-type pieceSums []atomic.Uint32
+// pieceSums holds a CRC-32C for each block of the pieces that have matched their hashes, or 0 if the checksum is
+// unknown. A checksum finds new damage at a fraction of the cost of a hash. It is not saved, because a restart repeats
+// the verification.
+type pieceSums struct {
+	list *piece.List
+	sums []atomic.Uint32
+}
 
-// record stores the checksum of piece i, which is the concatenation of parts.
-func (s pieceSums) record(i int, parts ...[]byte) { s[i].Store(disk.Checksum(0, parts...)) }
+// A block is a part of a piece that has its own checksum.
+type block struct {
+	off, size int64 // within the blob
+	sum       *atomic.Uint32
+}
 
-// matches reports whether data has the recorded checksum of piece i.
-func (s pieceSums) matches(i int, data []byte) bool { return s[i].Load() == disk.Checksum(0, data) }
+// matches reports whether data has the block's recorded checksum.
+func (b block) matches(data []byte) bool {
+	want := b.sum.Load()
+	return want != 0 && want == disk.Checksum(0, data)
+}
+
+func blocksIn(size int64) int { return int((size + blockSize - 1) / blockSize) }
+
+func newPieceSums(l *piece.List) *pieceSums {
+	last := l.Count() - 1
+	_, lastSize := l.Bounds(last)
+	return &pieceSums{list: l, sums: make([]atomic.Uint32, last*blocksIn(l.PieceSize())+blocksIn(lastSize))}
+}
+
+// blocks returns the blocks of piece i in order.
+func (s *pieceSums) blocks(i int) iter.Seq[block] {
+	return func(yield func(block) bool) {
+		off, n := s.list.Bounds(i)
+		sums := s.sums[i*blocksIn(s.list.PieceSize()):]
+		for k := range blocksIn(n) {
+			at := int64(k) * blockSize
+			if !yield(block{off: off + at, size: min(blockSize, n-at), sum: &sums[k]}) {
+				return
+			}
+		}
+	}
+}
+
+// record stores the checksums of piece i, which is the concatenation of parts.
+func (s *pieceSums) record(i int, parts ...[]byte) {
+	var part []byte
+	for b := range s.blocks(i) {
+		var sum uint32
+		for left := int(b.size); left > 0; {
+			if len(part) == 0 {
+				part, parts = parts[0], parts[1:]
+			}
+			n := min(left, len(part))
+			sum = disk.Checksum(sum, part[:n])
+			part = part[n:]
+			left -= n
+		}
+		b.sum.Store(sum)
+	}
+}
+
+// matches reports whether data has the recorded checksums of piece i.
+func (s *pieceSums) matches(i int, data []byte) bool {
+	for b := range s.blocks(i) {
+		if !b.matches(data[:b.size]) {
+			return false
+		}
+		data = data[b.size:]
+	}
+	return true
+}
 
 // Verify reads all of blob d to find damage, even if the blob was verified recently. It returns oci.ErrNotFound if the
 // blob is missing, or counts as missing now because it is damaged or unreadable.
@@ -73,7 +137,7 @@ func (b *blobs) recheckAll(ctx context.Context, d oci.Digest, onRead func(bytes 
 			_, size := v.list.Bounds(i)
 			onRead(size)
 		}
-		return v.recheck(ctx, f, i)
+		return v.recheckPiece(ctx, f, i)
 	}
 
 	last := v.list.Count() - 1
@@ -94,38 +158,38 @@ func (b *blobs) dropIfDamaged(ctx context.Context, d oci.Digest) error {
 	return nil
 }
 
-// recheck is like check, but also reads a verified piece, because it may have been damaged since. It hashes such a
-// piece only if the checksum is unknown or differs.
-func (v *verification) recheck(ctx context.Context, f *os.File, i int) error {
+// recheckPiece is like recheck, but reads all of piece i.
+func (v *verification) recheckPiece(ctx context.Context, f *os.File, i int) error {
+	return v.recheck(ctx, f, i, 0, v.list.Size())
+}
+
+// recheck is like check, but also reads a verified piece, because it may have been damaged since. It reads only the
+// blocks that overlap the blob's bytes [off, end), and hashes the piece only if a checksum is unknown or differs.
+func (v *verification) recheck(ctx context.Context, f *os.File, i int, off, end int64) error {
 	switch {
 	case ctx.Err() != nil:
 		return ctx.Err()
 	case v.hasher != nil || !v.has(i):
 		return v.check(ctx, f, i)
-	case v.matchesChecksum(f, i):
+	case v.matchesChecksums(f, i, off, end):
 		return nil
 	}
 	return v.hashPiece(f, i)
 }
 
-// matchesChecksum reports whether piece i of f is readable and has its recorded checksum.
-func (v *verification) matchesChecksum(f *os.File, i int) bool {
-	want := v.sums[i].Load()
-	if want == 0 {
-		return false
-	}
-
-	buf, release := v.checker.checksumBuffers.get(checksumStep)
+// matchesChecksums reports whether the blocks of piece i that overlap the bytes [off, end) of f are readable and have
+// their recorded checksums.
+func (v *verification) matchesChecksums(f *os.File, i int, off, end int64) bool {
+	buf, release := v.checker.checksumBuffers.get(blockSize)
 	defer release()
 
-	var sum uint32
-	off, n := v.list.Bounds(i)
-	for end := off + n; off < end; off += checksumStep {
-		data := buf[:min(checksumStep, end-off)]
-		if v.checker.dir.ReadAt(f, data, off) != nil {
+	for b := range v.sums.blocks(i) {
+		if b.off+b.size <= off || b.off >= end {
+			continue
+		}
+		if data := buf[:b.size]; v.checker.dir.ReadAt(f, data, b.off) != nil || !b.matches(data) {
 			return false
 		}
-		sum = disk.Checksum(sum, data)
 	}
-	return sum == want
+	return true
 }

@@ -19,7 +19,7 @@ type Partial struct {
 	store *partials
 	list  *piece.List
 	file  *os.File
-	sums  pieceSums // passed on to the committed blob
+	sums  *pieceSums // passed on to the committed blob
 
 	// writing is the lock that keeps Commit, Fail and Drop from running while a piece is being written. Those methods
 	// hold it exclusively, and WritePiece holds it in shared mode. Reads do not take it, so they never wait for those
@@ -46,7 +46,7 @@ func newPartial(ps *partials, l *piece.List) *Partial {
 	return &Partial{
 		store:    ps,
 		list:     l,
-		sums:     make(pieceSums, l.Count()),
+		sums:     newPieceSums(l),
 		set:      newPieceSet(l),
 		writer:   make(chan struct{}, 1),
 		metadata: metadata{Size: l.Size()},

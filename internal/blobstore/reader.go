@@ -47,7 +47,7 @@ func (r *Reader) Recheck(ctx context.Context, off, n int64) error {
 	v := r.verification()
 	size := v.list.PieceSize()
 	for i := (off + size - 1) / size; i*size < off+n; i++ {
-		if err := v.recheck(ctx, r.file, int(i)); err != nil {
+		if err := v.recheckPiece(ctx, r.file, int(i)); err != nil {
 			return err
 		}
 	}
@@ -58,7 +58,7 @@ func (r *Reader) verification() *verification {
 	return r.blob.blobs.checker.verificationOf(r.blob.entry)
 }
 
-// WriteRange writes n bytes starting at off to w. It checks each piece just before sending it, even if the blob is
+// WriteRange writes n bytes starting at off to w. It checks the data just before sending it, even if the blob is
 // verified: an engine that receives a damaged layer may fall back to the upstream and get a different version. If w
 // implements io.ReaderFrom, the copy can use sendfile. When off is 0, the last piece is withheld until all others are
 // verified.
@@ -97,13 +97,13 @@ func (r *Reader) writeVerifying(ctx context.Context, w io.Writer, off, n int64) 
 	defer cancel()
 
 	size := v.list.PieceSize()
-	end := off + n
-	fromStart := off == 0
+	start, end := off, off+n
+	recheck := func(ctx context.Context, f *os.File, i int) error { return v.recheck(ctx, f, i, start, end) }
 	check := func(first, last int) <-chan error {
 		done := make(chan error, 1)
 		go func() {
-			err := v.checkRange(ctx, r.file, first, last, v.recheck)
-			if err != nil || !fromStart || last < v.list.Count()-1 {
+			err := v.checkRange(ctx, r.file, first, last, recheck)
+			if err != nil || start > 0 || last < v.list.Count()-1 {
 				done <- err
 				return
 			}

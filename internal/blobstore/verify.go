@@ -45,7 +45,7 @@ type verification struct {
 	hashing chan struct{} // cancellable lock guarding hasher
 
 	doneAt atomic.Int64 // Unix nanoseconds; 0 until all pieces are verified
-	sums   pieceSums
+	sums   *pieceSums
 
 	mu   sync.Mutex
 	good *piece.Bitmap
@@ -72,7 +72,7 @@ func (c *checker) newVerification(e *entry, l *piece.List, size int64) *verifica
 		v.hashing = make(chan struct{}, 1)
 	}
 	v.good = piece.NewBitmap(v.list.Count())
-	v.sums = make(pieceSums, v.list.Count())
+	v.sums = newPieceSums(v.list)
 	return v
 }
 
@@ -107,7 +107,7 @@ func (c *checker) saveList(l *piece.List) {
 
 // setVerified marks a blob as verified and saves its complete piece list l. The caller must have checked the data
 // against l. If sums is nil, the first read of each piece hashes it again.
-func (c *checker) setVerified(e *entry, l *piece.List, sums pieceSums) {
+func (c *checker) setVerified(e *entry, l *piece.List, sums *pieceSums) {
 	v := c.newVerification(e, l, l.Size())
 	if sums != nil {
 		v.sums = sums
@@ -277,7 +277,7 @@ func (v *verification) finish(i int, good bool) {
 	}
 }
 
-// checkRange passes pieces first through last, inclusive, to check, which is v.check or v.recheck. It uses all cores.
+// checkRange passes pieces first through last, inclusive, to check, such as v.check. It uses all cores.
 func (v *verification) checkRange(
 	ctx context.Context, f *os.File, first, last int, check func(context.Context, *os.File, int) error,
 ) error {
