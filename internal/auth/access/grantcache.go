@@ -19,8 +19,9 @@ const (
 	grantRetry = 10 * time.Second
 	// maxGrants and maxFailures limit how many Grants and failed logins are cached.
 	maxGrants, maxFailures = 4096, 16384
-	// maxPerAddress limits the running and queued password checks per client address.
-	maxPerAddress = 8
+	// maxRunning limits the concurrent password checks per client address, so that a flood of guesses cannot fill a
+	// server's queue. maxPerAddress also counts the checks that wait for their turn.
+	maxRunning, maxPerAddress = 8, 64
 )
 
 // A GrantFunc fetches the Grant for creds from an Authority. It returns an error if no server is reachable.
@@ -43,7 +44,13 @@ type grantCache struct {
 
 	mu         sync.Mutex
 	inFlight   map[auth.Key]*loginCheck // by credential
-	perAddress map[netip.Addr]int       // number of password checks in inFlight
+	perAddress map[netip.Addr]*addressQueue
+}
+
+// An addressQueue holds the password checks of one client address.
+type addressQueue struct {
+	checks  int           // running or waiting; guarded by grantCache.mu
+	running chan struct{} // semaphore
 }
 
 type clientCredential struct {
@@ -60,7 +67,8 @@ type cachedGrant struct {
 // A loginCheck is an in-flight request for a server to verify a credential. Concurrent requests with the same
 // credential share its result.
 type loginCheck struct {
-	done      chan struct{} // closed when the other fields are set
+	queue     *addressQueue // nil if the check is not limited
+	done      chan struct{} // closed when the fields below are set
 	grant     *Grant
 	err       error
 	cancelled bool // the initiating request was cancelled before the check completed
@@ -73,7 +81,7 @@ func newGrantCache(fetch GrantFunc) *grantCache {
 		grants:     lru.New[auth.Key, cachedGrant](maxGrants, 0),
 		delays:     newLoginDelays(maxFailures),
 		inFlight:   make(map[auth.Key]*loginCheck),
-		perAddress: make(map[netip.Addr]int),
+		perAddress: make(map[netip.Addr]*addressQueue),
 		verified:   lru.New[clientCredential, struct{}](maxGrants, 0),
 		rejected:   lru.New[clientCredential, struct{}](maxGrants, failureTTL),
 	}
@@ -114,9 +122,9 @@ func (l *grantCache) grantOf(ctx context.Context, c auth.Caller, action auth.Act
 		}
 
 		if first {
-			check.grant, check.err = l.check(ctx, c.Authorization, credential, source, isLimited)
+			check.grant, check.err = l.check(ctx, c.Authorization, credential, source, check.queue)
 			check.cancelled = check.err != nil && ctx.Err() != nil
-			l.finish(credential, check, source.from, isLimited)
+			l.finish(credential, check, source.from)
 			return check.grant, check.err
 		}
 
@@ -152,24 +160,28 @@ func (l *grantCache) join(
 		return check, false, nil
 	}
 
+	check = &loginCheck{done: make(chan struct{})}
 	if isLimited {
-		if l.perAddress[from] >= maxPerAddress {
+		if l.perAddress[from] == nil {
+			l.perAddress[from] = &addressQueue{running: make(chan struct{}, maxRunning)}
+		}
+		check.queue = l.perAddress[from]
+		if check.queue.checks >= maxPerAddress {
 			return nil, false, &auth.TooManyLoginsError{RetryAfter: time.Second}
 		}
-		l.perAddress[from]++
+		check.queue.checks++
 	}
 
-	check = &loginCheck{done: make(chan struct{})}
 	l.inFlight[credential] = check
 	return check, true, nil
 }
 
 // finish removes a check created by join, releases its per-address slot and wakes all waiters.
-func (l *grantCache) finish(credential auth.Key, check *loginCheck, from netip.Addr, isLimited bool) {
+func (l *grantCache) finish(credential auth.Key, check *loginCheck, from netip.Addr) {
 	l.mu.Lock()
 	delete(l.inFlight, credential)
-	if isLimited {
-		if l.perAddress[from]--; l.perAddress[from] == 0 {
+	if check.queue != nil {
+		if check.queue.checks--; check.queue.checks == 0 {
 			delete(l.perAddress, from)
 		}
 	}
@@ -180,12 +192,22 @@ func (l *grantCache) finish(credential auth.Key, check *loginCheck, from netip.A
 // check fetches the Grant for creds from a server and caches it if the credentials are valid. If no server is
 // reachable, it falls back to the cached Grant, marked as unconfirmed.
 //
-// isLimited is set for a password that has not been rejected before. To slow down guessing, check then waits for any
-// failed-login delay, unless the password was already verified for the client's address, and increases the delay if the
-// password is wrong. A correct password resets the delay.
+// queue is set for a password that has not been rejected before. To slow down guessing, check then waits for its turn
+// and for any failed-login delay, and increases the delay if the password is wrong. A password that was already
+// verified for the client's address skips the delay, and a correct password resets it.
 func (l *grantCache) check(
-	ctx context.Context, creds auth.Credential, credential auth.Key, source loginSource, isLimited bool,
+	ctx context.Context, creds auth.Credential, credential auth.Key, source loginSource, queue *addressQueue,
 ) (*Grant, error) {
+	isLimited := queue != nil
+	if isLimited {
+		select {
+		case queue.running <- struct{}{}:
+			defer func() { <-queue.running }()
+		case <-ctx.Done():
+			return nil, ctx.Err()
+		}
+	}
+
 	own := clientCredential{source.from, credential}
 	_, _, isPassword := creds.Basic()
 	known, isKnown := l.grants.Get(credential)

@@ -665,3 +665,48 @@ func BenchmarkRememberedLogin(b *testing.B) {
 		})
 	}
 }
+
+// The jobs on one CI host share an address. Their passwords are checked a few at a time, and the others wait.
+func TestLoginQueuesAccountsOfOneAddress(t *testing.T) {
+	const accounts, queued = 70, 64
+	var users []string
+	for i := range accounts {
+		users = append(users, htpasswd(t, fmt.Sprint("job", i), "a"))
+	}
+
+	synctest.Test(t, func(t *testing.T) {
+		authority := newFarm(t, access.DefaultPermissions, users...).authority()
+		var started, limited atomic.Int32
+		proceed := make(chan struct{})
+		fetch := func(ctx context.Context, creds auth.Credential) (access.Grant, bool, error) {
+			node := fmt.Sprint("n", started.Add(1)) // stay below each member's rate limit
+			<-proceed
+			g, err := authority.Grant(ctx, node, creds)
+			return g, false, err
+		}
+		p := access.NewPolicy("farm.internal", fetch, slog.New(slog.DiscardHandler))
+
+		var logins sync.WaitGroup
+		for i := range accounts {
+			logins.Go(func() {
+				err := p.Login(t.Context(), caller(fmt.Sprint("job", i), "a"))
+				if _, isLimited := errors.AsType[*auth.TooManyLoginsError](err); isLimited {
+					limited.Add(1)
+				} else if err != nil {
+					t.Errorf("Login(job%d) = %v; want nil", i, err)
+				}
+			})
+		}
+
+		synctest.Wait()
+		if got := started.Load(); got != 8 {
+			t.Errorf("%d concurrent password checks for one address; want 8", got)
+		}
+
+		close(proceed)
+		logins.Wait()
+		if got := limited.Load(); got != accounts-queued {
+			t.Errorf("%d of %d logins were rate-limited; want %d", got, accounts, accounts-queued)
+		}
+	})
+}
