@@ -36,6 +36,7 @@ type farm struct {
 	tune      func(*Config)
 	tuneStore func(*blobstore.Config)
 	sent      atomic.Int64 // total bytes transferred on all connections
+	streams   atomic.Int64 // streaming RPCs that the servers have received
 
 	mu          sync.Mutex
 	nodes       map[string]*node // most recent instance of each server, by ID
@@ -254,6 +255,7 @@ func (n *node) newServer() *grpc.Server {
 	}
 
 	stream := func(service any, s grpc.ServerStream, _ *grpc.StreamServerInfo, handle grpc.StreamHandler) error {
+		n.f.streams.Add(1)
 		if err := mayHang(s.Context()); err != nil {
 			return err
 		}

@@ -189,7 +189,8 @@ func (r *Replicator) deliver(ctx context.Context, to *server, blob delivery) err
 
 	wasForwarded := r.uploads.wait(ctx, blob.upload, to.ID)
 	err = oci.ErrNotFound
-	if info.Size >= checkFirstBytes && info.MediaType == "" { // always send manifests, to update the media type
+	isWorthAsking := wasForwarded || info.Size >= checkFirstBytes
+	if isWorthAsking && info.MediaType == "" { // always send manifests, to update the media type
 		err = r.peers.keepOne(ctx, to.Member, d)
 	}
 	if err == nil && blob.isFresh && !wasForwarded {

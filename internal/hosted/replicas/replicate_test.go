@@ -159,6 +159,33 @@ func TestUploadIsForwardedToReplicasBeforeCommit(t *testing.T) {
 	})
 }
 
+func TestUploadOfSmallBlobIsSentOnce(t *testing.T) {
+	withFarm(t, 3, nil, func(t *testing.T, f *farm) {
+		n := f.node("s1")
+		ctx := t.Context()
+		data, d := randomBlob(1000)
+		u, err := n.store.StartUpload(oci.Repository{Upstream: "farm.internal", Path: "app"}, oci.SHA256)
+		if err != nil {
+			t.Fatal(err)
+		}
+
+		before := f.streams.Load()
+		n.Forward(ctx, u.ID())
+		if _, err := u.Append(ctx, bytes.NewReader(data)); err != nil {
+			t.Fatal(err)
+		}
+		synctest.Wait()
+		err = errors.Join(u.Commit(ctx, d, blobstore.Origin{Hosted: true}), n.Replicate(ctx, d, u.ID()))
+		if err != nil {
+			t.Fatal(err)
+		}
+
+		if streams := f.streams.Load() - before; streams != 2 || f.holders(d) != 3 {
+			t.Errorf("the push opened %d streams for %d replicas; want 2 for 3", streams, f.holders(d))
+		}
+	})
+}
+
 func TestUploadCancellationRemovesForwardedData(t *testing.T) {
 	withFarm(t, 2, nil, func(t *testing.T, f *farm) {
 		n := f.node("s1")
