@@ -23,7 +23,7 @@ var (
 	errServer       = errors.New("status") // 408, or 500 and above
 	// errNotImplemented is the error for status 501. Unlike other server errors, it is not transient.
 	errNotImplemented = serverStatusError(http.StatusNotImplemented)
-	// errNotPublic indicates that Docker Hub denied access with two different anonymous tokens.
+	// errNotPublic indicates that the registry denied access with two different anonymous tokens.
 	errNotPublic = fmt.Errorf("%w", oci.ErrUnauthorized)
 	// errBareNotFound indicates a 404 without a registry's header or error code, which may come from a reverse proxy.
 	errBareNotFound = fmt.Errorf("%w", oci.ErrNotFound)

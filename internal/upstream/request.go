@@ -233,6 +233,8 @@ func (c *Client) sendToRegistry(ctx context.Context, r request) (*http.Response,
 		[]int{http.StatusNotFound, http.StatusForbidden, http.StatusTooManyRequests}, resp.StatusCode)
 	second := ""
 	switch {
+	case r.budget.deniedTwoTokens && isScopeDenial(a, resp): // a third token would not help
+		return discardOnError(resp, errNotPublic)
 	case resp.StatusCode == http.StatusUnauthorized:
 		discard(resp) // free the connection for the token request
 		second, err = a.retryAfterChallenge(ctx, r.repository, first, resp.Header.Values("WWW-Authenticate"), age)
@@ -251,17 +253,18 @@ func (c *Client) sendToRegistry(ctx context.Context, r request) (*http.Response,
 	}
 
 	retried, err := c.sendTo(ctx, r, target, second)
-	if err == nil && c.isScopeDenial(a, resp) && c.isScopeDenial(a, retried) {
+	r.budget.deniedTwoTokens = err == nil && isScopeDenial(a, resp) && isScopeDenial(a, retried)
+	if r.budget.deniedTwoTokens && c.IsDockerHub() { // another registry may reject only HEAD requests
 		return discardOnError(retried, errNotPublic)
 	}
 	return retried, err
 }
 
-// isScopeDenial reports whether resp is Docker Hub's rejection of an anonymous token that does not grant access to the
+// isScopeDenial reports whether resp is a registry's rejection of an anonymous token that does not grant access to the
 // repository. A single rejection is not conclusive, because the token service may have issued a faulty token.
-func (c *Client) isScopeDenial(a *authorizer, resp *http.Response) bool {
+func isScopeDenial(a *authorizer, resp *http.Response) bool {
 	sentAnonymousToken := a.source == nil && resp.Request.Header.Get("Authorization") != ""
-	return c.IsDockerHub() && sentAnonymousToken && resp.StatusCode == http.StatusUnauthorized &&
+	return sentAnonymousToken && resp.StatusCode == http.StatusUnauthorized &&
 		strings.Contains(resp.Header.Get("WWW-Authenticate"), `error="insufficient_scope"`)
 }
 

@@ -41,6 +41,8 @@ type budget struct {
 	streaming bool
 	spent     int
 	received  int // bytes received since the budget was last reset
+
+	deniedTwoTokens bool // the last request was denied with two different anonymous tokens; see isScopeDenial
 }
 
 func (g *registry) newBudget() *budget {

@@ -145,3 +145,39 @@ func TestPrivatePullSendsFewRequests(t *testing.T) {
 		}
 	})
 }
+
+// A repeated pull of a cached private image only resolves the tag. The anonymous attempt requests one token (P16).
+func TestPrivatePullAgainSendsFewRequests(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		users := map[string]string{"alice": "a-pass"}
+		f := testfarm.New(t, hub.Config{Users: users})
+		harbor := f.AddUpstream("harbor.example", func(c *hub.Config) { c.Users = users })
+		f.Start(testfarm.Options{Servers: 1, Agents: 1, Change: func(_ int, c *node.Config) { harbor.Mirror(c) }})
+		containerd := privateEngine{name: "containerd", denied: []string{http.MethodHead}}
+		n := f.Agents()[0]
+
+		image, err := images.Random(t.TempDir(), 1, 3*kB)
+		testfarm.NoError(t, err)
+		index, err := images.Index(image)
+		testfarm.NoError(t, err)
+
+		for _, upstream := range []*testfarm.Upstream{{Hub: f.Hub, Name: oci.DockerHub}, harbor} {
+			const repo, maxRequests = "team/private", 7
+			upstream.Hub.SetReaders(repo, "alice")
+			testfarm.NoError(t, index.AddTo(upstream.Hub, repo, "1"))
+			alice := engine{loggedIn: true, client: f.Client(n.Host), registry: registry{name: upstream.Name}}
+
+			for i, pause := range []time.Duration{0, time.Second, 2 * time.Minute} {
+				time.Sleep(pause)
+				upstream.Hub.Reset()
+				p := &pullState{engine: alice, repo: repo}
+				testfarm.NoError(t, containerd.pull(t.Context(), p, n.URL(), index, image))
+
+				if got := requestCount(upstream.Hub); i > 0 && got > maxRequests {
+					t.Errorf("pull from %s after %v sent %d requests; want at most %d",
+						upstream.Name, pause, got, maxRequests)
+				}
+			}
+		}
+	})
+}
