@@ -64,6 +64,7 @@ type writer interface {
 
 type resolver interface {
 	LeaderSeen() time.Time
+	Local() catalog.View
 	Tag(ctx context.Context, repository, tag string, stale bool) (catalog.Tag, bool, error)
 	Manifest(ctx context.Context, repository string, d oci.Digest, stale bool) (*catalog.Manifest, error)
 	RepoLink(ctx context.Context, repository string, d oci.Digest, stale bool) (catalog.RepoLink, bool, error)

@@ -82,7 +82,10 @@ func (f *farm) Servers() []string {
 	return []string{self}
 }
 
-func (f *farm) Local() replicas.Content { return f.Catalog.Local() }
+// A replicaCatalog adapts a farm to replicas.Catalog.
+type replicaCatalog struct{ *farm }
+
+func (c replicaCatalog) Local() replicas.Content { return c.Catalog.Local() }
 
 func (f *farm) Members() []member.Member { return []member.Member{{ID: self, State: member.Active}} }
 
@@ -134,7 +137,7 @@ func newRegistry(t *testing.T, retention ...hosted.Rule) (*hosted.Registry, *far
 
 	replicator, err := replicas.New(replicas.Default(self), replicas.Deps{
 		Store:     store,
-		Catalog:   f,
+		Catalog:   replicaCatalog{f},
 		Member:    f.Member,
 		Conn:      conn,
 		Changed:   func(oci.Digest) {},

@@ -35,11 +35,28 @@ func (r *Registry) StaleTagsLeft() time.Duration {
 	return max(0, r.cfg.StaleTagTTL-time.Since(r.catalog.LeaderSeen()))
 }
 
+type caughtUpKey struct{}
+
+// CaughtUp returns a context for an operation that began by waiting for this server's catalog replica to catch up. With
+// it, ResolveManifest and ResolveBlob confirm the quorum only if the replica lacks the digest. They may therefore
+// overlook a recent removal, but not one that was acknowledged before the operation began.
+func CaughtUp(ctx context.Context) context.Context {
+	return context.WithValue(ctx, caughtUpKey{}, true)
+}
+
+func isCaughtUp(ctx context.Context) bool { return ctx.Value(caughtUpKey{}) != nil }
+
 // ResolveManifest returns the media type of manifest d in repo, or oci.ErrNotFound. Without a quorum it uses the last
 // known state, as findRepoLink does. The media type is empty if d is known only from a cached repository link.
 func (r *Registry) ResolveManifest(
 	ctx context.Context, repo oci.Repository, d oci.Digest,
 ) (mediaType string, err error) {
+	if isCaughtUp(ctx) {
+		if m, found := r.catalog.Local().Manifest(repo.Path, d); found {
+			return m.Descriptor.MediaType, nil
+		}
+	}
+
 	m, err := r.catalog.Manifest(ctx, repo.Path, d, false)
 	if errors.Is(err, catalog.ErrNoQuorum) {
 		noQuorum := err
@@ -63,6 +80,12 @@ func (r *Registry) ResolveManifest(
 // ResolveBlob returns the size of blob d in bytes, or oci.ErrNotFound if repo does not contain d. Without a quorum it
 // uses the last known state, as findRepoLink does.
 func (r *Registry) ResolveBlob(ctx context.Context, repo oci.Repository, d oci.Digest) (size int64, err error) {
+	if isCaughtUp(ctx) {
+		if repoLink, found := r.catalog.Local().RepoLink(repo.Path, d); found {
+			return repoLink.Size, nil
+		}
+	}
+
 	repoLink, err := r.findRepoLink(ctx, repo, d)
 	if err != nil {
 		return 0, err

@@ -190,19 +190,36 @@ func (c Images) WasServed(ctx context.Context, repo oci.Repository, d oci.Digest
 func (c Images) Manifest(
 	ctx context.Context, repo oci.Repository, d oci.Digest,
 ) (mediaType string, raw []byte, err error) {
-	if err := c.m.CheckBlocked(repo, d); err != nil {
-		return "", nil, err
-	}
-
-	src := c.m.backendFor(ctx, record.DigestKey(repo, d))
-	found, err := src.readManifest(ctx)
+	found, source, err := c.readManifest(ctx, repo, d)
 	if err != nil {
 		return "", nil, err
 	}
 
 	_ = c.m.store.FlushManifest(d)
-	_ = c.m.store.AddRepoLink(src.repository(), d) // lets Images.Known list the manifest
+	_ = c.m.store.AddRepoLink(source, d) // lets Images.Known list the manifest
 	return found.MediaType, found.Raw, nil
+}
+
+// HostedManifest is like Manifest, but does not write the manifest's repository to disk. repo must be hosted, so that
+// the catalog lists the manifest.
+func (c Images) HostedManifest(
+	ctx context.Context, repo oci.Repository, d oci.Digest,
+) (mediaType string, raw []byte, err error) {
+	found, _, err := c.readManifest(ctx, repo, d)
+	return found.MediaType, found.Raw, err
+}
+
+// readManifest returns the manifest d of repo, and the repository that supplied it; see Source.
+func (c Images) readManifest(
+	ctx context.Context, repo oci.Repository, d oci.Digest,
+) (_ Manifest, source oci.Repository, _ error) {
+	if err := c.m.CheckBlocked(repo, d); err != nil {
+		return Manifest{}, source, err
+	}
+
+	src := c.m.backendFor(ctx, record.DigestKey(repo, d))
+	found, err := src.readManifest(ctx)
+	return found, src.repository(), err
 }
 
 // HeldManifest returns the manifest d from any node that has it. It does not contact the upstream or store the result.

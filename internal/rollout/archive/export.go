@@ -74,9 +74,11 @@ func (x *Export) Add(ctx context.Context, image oci.Image) error {
 }
 
 // AddStored adds an image returned by hosted.Registry.Contents. It skips a blocked, incomplete or invalid image with a
-// warning, because one broken image must not prevent a backup.
+// warning, because one broken image must not prevent a backup. This server's catalog replica must have caught up
+// since the export began; see hosted.CaughtUp.
 func (x *Export) AddStored(ctx context.Context, image oci.Image) error {
-	_, err := x.add(ctx, exported{image: image, source: x.Registry.StorageOf(image.Repository), isStored: true}, nil)
+	e := exported{image: image, source: x.Registry.StorageOf(image.Repository), isStored: true}
+	_, err := x.add(hosted.CaughtUp(ctx), e, nil)
 	if isSkippable(err) {
 		x.warn("skipping %s: %v", image, err)
 		return nil
@@ -172,7 +174,7 @@ func (x *Export) walk(
 		return fmt.Errorf("%w: an archive is limited to %d files", oci.ErrTooLarge, maxFiles)
 	}
 
-	mediaType, raw, err := x.Images.Manifest(ctx, t.source, d)
+	mediaType, raw, err := x.manifest(ctx, t.source, d)
 	if err != nil {
 		return err
 	}
@@ -204,6 +206,14 @@ func (x *Export) walk(
 	}
 
 	return nil
+}
+
+// manifest returns the media type and content of the manifest d in source.
+func (x *Export) manifest(ctx context.Context, source oci.Repository, d oci.Digest) (string, []byte, error) {
+	if x.Registry.Hosts(source) {
+		return x.Images.HostedManifest(ctx, source, d)
+	}
+	return x.Images.Manifest(ctx, source, d)
 }
 
 // addBlob adds a blob to t, unless clients download it from an external URL. Hosted blobs are checked against the

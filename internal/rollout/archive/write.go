@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"io"
 
+	"github.com/pullonce/pullonce/internal/hosted"
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
@@ -67,13 +68,18 @@ func (x *Export) index() ([]byte, error) {
 // writeImage writes those files of e that the archive lacks. It stops early if the image has been withdrawn. Later
 // images then read any files that they share with it from their own repositories.
 func (x *Export) writeImage(ctx context.Context, out *tar.Writer, e exported) (isWithdrawn bool, _ error) {
+	reading := ctx
+	if e.isStored {
+		reading = hosted.CaughtUp(ctx)
+	}
+
 	for _, f := range e.files {
 		if f.isWritten {
 			continue
 		}
 
 		w := &lazyMember{out: out, header: fileHeader(blobPath(f.digest), f.size)}
-		err := x.writeFile(ctx, w, e.source, f)
+		err := x.writeFile(reading, w, e.source, f)
 		if err != nil && !w.hasBegun && e.isStored && x.isWithdrawn(ctx, e, f) {
 			return true, nil
 		}
@@ -110,7 +116,7 @@ func (x *Export) writeFile(ctx context.Context, w *lazyMember, source oci.Reposi
 		return err
 	}
 
-	_, raw, err := x.Images.Manifest(ctx, source, f.digest)
+	_, raw, err := x.manifest(ctx, source, f.digest)
 	if err != nil {
 		return err
 	}

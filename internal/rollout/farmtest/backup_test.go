@@ -63,6 +63,25 @@ func TestRepairChangesOnlyContent(t *testing.T) {
 	})
 }
 
+// An export confirms the quorum when it begins, not for each of its files.
+func TestBackupSendsFewCatalogReads(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		const images, maxReads = 5, 4
+		f := testfarm.RolloutFarm(t, 1)
+		app := testfarm.HostedAt(t, f.Nodes[0], "team/app")
+		for i := range images {
+			app.PushSmallImage(uint64(17040+i), fmt.Sprint(i))
+		}
+
+		const reads = `p2pd_catalog_request_seconds_count{kind="read"}`
+		before := f.Nodes[0].Metric(reads)
+		testfarm.ExportFrom(t, f, imageapi.Export{Hosted: true})
+		if got := f.Nodes[0].Metric(reads) - before; got < 1 || got > maxReads {
+			t.Errorf("export of %d images sent %v catalog reads; want 1 to %d", images, got, maxReads)
+		}
+	})
+}
+
 func TestRepairFailsWithoutCatalog(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.RolloutFarm(t, 1)
