@@ -152,6 +152,16 @@ func (b *blobs) Stat(d oci.Digest) (Info, error) {
 // during the iteration. f may call methods of the store.
 func (b *blobs) Each(f func(d oci.Digest, size int64) bool) { each(b.all(), f) }
 
+// Manifests returns the digests of the blobs that have a media type, which is recorded only for manifests.
+func (b *blobs) Manifests() (digests []oci.Digest) {
+	for _, e := range b.all() {
+		if e.snapshot().MediaType != "" {
+			digests = append(digests, e.digest)
+		}
+	}
+	return digests
+}
+
 // EachHosted is like Each, but visits only hosted blobs.
 func (b *blobs) EachHosted(f func(d oci.Digest, size int64) bool) { each(b.list(b.hosted), f) }
 

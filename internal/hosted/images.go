@@ -155,12 +155,32 @@ const maxRecounted = 1 << 19
 
 // Images returns all hosted and imported tags and all untagged top-level manifests, with their sizes. Sizes may be
 // underreported if indexes share very many blobs; see maxRecounted. Images must be called on the catalog leader.
+// Callers share the result until the catalog changes, and must not modify it.
 func (r *Registry) Images(ctx context.Context) ([]imageapi.Image, error) {
 	v, err := r.catalog.Content(ctx)
 	if err != nil {
 		return nil, err
 	}
+	if last := r.listed.Load(); last != nil && last.index == v.Index() && last.time.Equal(v.Time()) {
+		return last.images, nil
+	}
 
+	images, err := r.imagesIn(ctx, v)
+	if err == nil {
+		r.listed.Store(&imageList{index: v.Index(), time: v.Time(), images: images})
+	}
+	return images, err
+}
+
+// An imageList is a result of Images.
+type imageList struct {
+	// index and time identify the catalog's content. The index alone could recur in a restored catalog.
+	index  uint64
+	time   time.Time
+	images []imageapi.Image
+}
+
+func (r *Registry) imagesIn(ctx context.Context, v catalog.View) ([]imageapi.Image, error) {
 	var images []imageapi.Image
 	sizes := imageapi.NewSizes()
 	counted := map[*catalog.Manifest]bool{}

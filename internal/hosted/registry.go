@@ -5,6 +5,7 @@ import (
 	"errors"
 	"log/slog"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/pullonce/pullonce/internal/auth"
@@ -133,6 +134,8 @@ type Registry struct {
 	// losing a pull could let retention remove an image that is in use.
 	pendingPulls sync.Map
 	newPulls     chan struct{} // wakes storePulls
+
+	listed atomic.Pointer[imageList] // the last result of Images
 }
 
 // New returns a Registry. It starts no goroutines.

@@ -405,6 +405,26 @@ func TestListingManyIndexesUsesBoundedMemory(t *testing.T) {
 	}
 }
 
+func TestImagesAreSharedUntilCatalogChanges(t *testing.T) {
+	withRetention(t, keepRule("*", 10, 10), func(p *repository) {
+		list := func(want int) []imageapi.Image {
+			images, err := p.r.Images(p.t.Context())
+			if err != nil || len(images) != want {
+				p.t.Fatalf("Images() = %v, %v; want %d images", images, err, want)
+			}
+			return images
+		}
+
+		p.push("a", "1")
+		if first, second := list(1), list(1); &first[0] != &second[0] {
+			p.t.Error("Images() listed an unchanged catalog again; want the earlier result")
+		}
+
+		p.push("b", "2")
+		list(2)
+	})
+}
+
 // Removing an index must keep the images that existed before it, even if an attacker listed them in the index and
 // moved their tags to it.
 func TestRemoveIndexKeepsPreexistingImages(t *testing.T) {

@@ -411,20 +411,17 @@ func (c Images) Known() []oci.Image {
 		}
 	}
 
-	c.m.store.Each(func(d oci.Digest, _ int64) bool {
-		if c.isManifest(d) {
-			repos := c.m.store.RepoLinks(d)
-			// For a replica of a hosted manifest, only the catalog knows the repository. Known uses only local state,
-			// so list the manifest under a placeholder name.
-			if info, _ := c.m.store.Stat(d); info.Hosted && len(repos) == 0 {
-				repos = []oci.Repository{{Upstream: c.m.cfg.HostedPrefix, Path: "replica"}}
-			}
-			for _, repo := range repos {
-				names = append(names, oci.Image{Repository: repo, Digest: d})
-			}
+	for _, d := range c.m.store.Manifests() {
+		repos := c.m.store.RepoLinks(d)
+		// For a replica of a hosted manifest, only the catalog knows the repository. Known uses only local state, so
+		// list the manifest under a placeholder name.
+		if info, _ := c.m.store.Stat(d); info.Hosted && len(repos) == 0 {
+			repos = []oci.Repository{{Upstream: c.m.cfg.HostedPrefix, Path: "replica"}}
 		}
-		return true
-	})
+		for _, repo := range repos {
+			names = append(names, oci.Image{Repository: repo, Digest: d})
+		}
+	}
 
 	return names
 }

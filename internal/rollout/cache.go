@@ -17,7 +17,9 @@ import (
 type cache struct {
 	*env
 	warmer *Warmer
-	walks  chan struct{} // semaphore that serializes eachStored
+
+	walks    chan struct{} // semaphore that guards outlines; see beginWalk
+	outlines storedOutlines
 }
 
 // storedNames returns the names of this node's stored images, grouped by digest. It also returns the digests, most
@@ -30,19 +32,27 @@ func (c *cache) storedNames(ctx context.Context) (names map[oci.Digest][]oci.Ima
 		known[name] = true
 	}
 
+	isIndex := func(d oci.Digest) bool {
+		info, _ := c.deps.Store.Stat(d)
+		return oci.IsIndexType(info.MediaType)
+	}
 	for _, name := range slices.Collect(maps.Keys(known)) {
-		_, _ = readContent(func(d oci.Digest) (string, []byte, error) {
+		if name.Tag == "" && !isIndex(name.Digest) {
+			continue
+		}
+
+		_, _ = readOutlines(func(d oci.Digest) (*outline, error) {
 			if d != name.Digest || name.Tag != "" {
 				delete(known, name.ByDigest().At(d))
 			}
-			if info, _ := c.deps.Store.Stat(d); !oci.IsIndexType(info.MediaType) || ctx.Err() != nil {
-				return "", nil, oci.ErrNotFound // skip manifests that are not indexes
+			if !isIndex(d) {
+				return nil, oci.ErrNotFound
 			}
-			return c.deps.Store.PeekManifest(d)
-		}, name.Digest, nil)
+			return c.outlines.read(ctx, c.deps.Store, d)
+		}, []oci.Digest{name.Digest})
 	}
 
-	names = map[oci.Digest][]oci.Image{}
+	names = make(map[oci.Digest][]oci.Image, len(known))
 	for _, name := range all {
 		if !known[name] {
 			continue
@@ -57,18 +67,27 @@ func (c *cache) storedNames(ctx context.Context) (names map[oci.Digest][]oci.Ima
 	return names, order
 }
 
+// beginWalk waits until no other call is reading stored images. Unless it fails, the caller must call release.
+func (c *cache) beginWalk(ctx context.Context) (release func(), _ error) {
+	select {
+	case c.walks <- struct{}{}:
+		return func() { <-c.walks }, nil
+	case <-ctx.Done():
+		return nil, context.Cause(ctx)
+	}
+}
+
 // eachStored calls visit for each image on this node's disk, until ctx is done. The "also" parameter specifies an
 // additional image that storedNames might omit. That image is visited only if it is stored.
 //
 // Any client can fill the cache with huge manifests. To limit memory use, only one call runs at a time, and visit must
 // not retain the content.
 func (c *cache) eachStored(ctx context.Context, also oci.Image, visit func(names []oci.Image, stored content)) error {
-	select {
-	case c.walks <- struct{}{}:
-		defer func() { <-c.walks }()
-	case <-ctx.Done():
-		return context.Cause(ctx)
+	release, err := c.beginWalk(ctx)
+	if err != nil {
+		return err
 	}
+	defer release()
 
 	all, order := c.storedNames(ctx)
 	if !also.Digest.IsZero() && c.isStored(also.Digest) {
@@ -78,14 +97,16 @@ func (c *cache) eachStored(ctx context.Context, also oci.Image, visit func(names
 		all[also.Digest] = append(all[also.Digest], also)
 	}
 
+	read := func(d oci.Digest) (*outline, error) { return c.outlines.read(ctx, c.deps.Store, d) }
 	for _, d := range order {
-		stored := c.storedContent(ctx, d)
+		stored, _ := readOutlines(read, []oci.Digest{d}) // some platforms may not be cached
 		if ctx.Err() != nil {
-			break
+			return context.Cause(ctx)
 		}
 		visit(all[d], stored)
 	}
 
+	c.outlines.sweep()
 	return context.Cause(ctx)
 }
 
@@ -103,16 +124,7 @@ func (c *cache) list(ctx context.Context, also oci.Image) ([]imageapi.Image, err
 			sizes.Add(names[0].Digest, d, size, c.isStored(d))
 		}
 
-		var image imageapi.Image
-		if slices.ContainsFunc(stored.images, c.hasAll) {
-			image.Hosts = []string{c.deps.Members.Self().ID}
-		}
-		if slices.ContainsFunc(stored.blobs, func(b oci.Descriptor) bool {
-			return c.deps.Transfers.IsReceiving(b.Digest)
-		}) {
-			image.Receiving = 1
-		}
-
+		image := c.availability(stored)
 		for _, name := range names {
 			image.Name = name
 			switch {
@@ -129,6 +141,40 @@ func (c *cache) list(ctx context.Context, also oci.Image) ([]imageapi.Image, err
 	images := slices.Concat(complete, partial, tagsOnly)
 	sizes.Fill(images)
 	return images, err
+}
+
+// availability returns an image whose Hosts and Receiving fields describe the given content on this node.
+func (c *cache) availability(stored content) (image imageapi.Image) {
+	if slices.ContainsFunc(stored.images, c.hasAll) {
+		image.Hosts = []string{c.deps.Members.Self().ID}
+	}
+	isReceiving := func(b oci.Descriptor) bool { return c.deps.Transfers.IsReceiving(b.Digest) }
+	if slices.ContainsFunc(stored.blobs, isReceiving) {
+		image.Receiving = 1
+	}
+	return image
+}
+
+// listHosted is like list, but returns at most the given hosted image. It does not read other images to calculate
+// SharedBytes, because the catalog's sizes take precedence.
+func (c *cache) listHosted(ctx context.Context, name oci.Image) ([]imageapi.Image, error) {
+	release, err := c.beginWalk(ctx)
+	if err != nil {
+		return nil, err
+	}
+	defer release()
+
+	if !c.isStored(name.Digest) {
+		return nil, nil
+	}
+
+	stored := c.storedContent(ctx, name.Digest)
+	image := c.availability(stored)
+	image.Name = name
+	for _, size := range stored.sizes {
+		image.Bytes += size
+	}
+	return []imageapi.Image{image}, context.Cause(ctx)
 }
 
 // remove deletes an image and its tags from this node's cache. parts lists the image's manifests and blobs. A part

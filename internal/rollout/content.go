@@ -49,6 +49,11 @@ func readContent(read manifestReader, d oci.Digest, platforms []string) (content
 
 // readManifests is like readContent, but starts from several manifests.
 func readManifests(read manifestReader, queue []oci.Digest, platforms []string) (content, error) {
+	return readOutlines(func(d oci.Digest) (*outline, error) { return read.outline(d, platforms) }, queue)
+}
+
+// readOutlines is like readManifests, but gets each manifest's outline from read.
+func readOutlines(read func(oci.Digest) (*outline, error), queue []oci.Digest) (content, error) {
 	c := content{sizes: map[oci.Digest]int64{}}
 	var errs []error
 	for i := 0; i < len(queue); i++ {
@@ -59,7 +64,8 @@ func readManifests(read manifestReader, queue []oci.Digest, platforms []string) 
 			continue
 		}
 
-		children, err := c.add(read, queue[i], platforms)
+		o, err := read(queue[i])
+		children := c.add(queue[i], o)
 		if c.listed > maxBlobs {
 			return c, fmt.Errorf("%w: the image has more than %d layers", oci.ErrTooLarge, maxBlobs)
 		}
@@ -73,56 +79,37 @@ func readManifests(read manifestReader, queue []oci.Digest, platforms []string) 
 	return c, errors.Join(errs...)
 }
 
-// add adds the manifest d and its blobs to c. If d is an index, it returns the child manifests for the given platforms.
-func (c *content) add(read manifestReader, d oci.Digest, platforms []string) ([]oci.Digest, error) {
-	mediaType, raw, err := read(d)
-	if err != nil {
-		return nil, err
-	}
-	m, err := oci.ParseManifest(mediaType, raw)
-	if err != nil {
-		return nil, err
+// add adds the manifest d and its blobs to c, and returns its child manifests. o may be nil.
+func (c *content) add(d oci.Digest, o *outline) []oci.Digest {
+	if o == nil {
+		return nil
 	}
 
-	c.sizes[d] = int64(len(raw))
-	if m.Index() {
-		chosen, err := choosePlatforms(raw, platforms)
-		if len(platforms) > 0 && len(attestationsOf(raw, chosen)) > 0 {
-			c.attested = true
-		}
-		c.otherBuilds = append(c.otherBuilds, otherBuilds(raw, platforms, chosen)...)
-		return chosen, err
+	c.sizes[d] = o.size
+	if o.isIndex {
+		c.attested = c.attested || o.attested
+		c.otherBuilds = append(c.otherBuilds, o.otherBuilds...)
+		return o.children
 	}
 
 	isRoot := len(c.sizes) == 1
-	if isRoot && m.Config != nil && oci.IsConfigType(m.Config.MediaType) {
-		c.plainConfig = oci.Descriptor{Digest: m.Config.Digest, Size: m.Config.Size}
+	if isRoot {
+		c.plainConfig = o.plainConfig
+	}
+	if isRoot || !o.isAttestation {
+		c.images = append(c.images, o.blobs)
 	}
 
-	var blobs []oci.Descriptor
-	for _, b := range m.Blobs() {
-		if len(b.URLs) == 0 {
-			short := oci.Descriptor{Digest: b.Digest, Size: b.Size} // drop fields of unbounded length
-			if oci.IsLayerType(b.MediaType) {
-				short.MediaType = b.MediaType
-			}
-			blobs = append(blobs, short)
-		}
-	}
-
-	if isRoot || !isAttestation(m) {
-		c.images = append(c.images, blobs)
-	}
-
-	c.listed += len(blobs)
-	for _, b := range blobs {
+	c.listed += len(o.blobs)
+	c.blobs = slices.Grow(c.blobs, len(o.blobs))
+	for _, b := range o.blobs {
 		if _, seen := c.sizes[b.Digest]; !seen {
 			c.sizes[b.Digest] = min(b.Size, maxBlobSize)
 			c.blobs = append(c.blobs, b)
 		}
 	}
 
-	return nil, nil
+	return nil
 }
 
 // merge adds the sizes and blobs of other to c.

@@ -91,16 +91,26 @@ type filter struct {
 	digests []oci.Digest // if image is zero, digests[0] matches in any repository
 }
 
-// apply returns up to imageapi.MaxListed of the images that f selects. It reuses the slice.
+// apply returns up to imageapi.MaxListed of the images that f selects. It does not modify the slice, but may share it.
 func (f filter) apply(images []imageapi.Image) []imageapi.Image {
-	if f.image != (oci.Image{}) {
-		images = slices.DeleteFunc(images, func(i imageapi.Image) bool {
-			return i.Name.Repository != f.image.Repository || i.Name.Digest != cmp.Or(f.image.Digest, i.Name.Digest)
-		})
-	} else if len(f.digests) > 0 {
-		images = slices.DeleteFunc(images, func(i imageapi.Image) bool { return i.Name.Digest != f.digests[0] })
+	if f.image != (oci.Image{}) || len(f.digests) > 0 {
+		var selected []imageapi.Image
+		for _, i := range images {
+			if f.selects(i.Name) {
+				selected = append(selected, i)
+			}
+		}
+		images = selected
 	}
 	return images[:min(len(images), imageapi.MaxListed)]
+}
+
+// selects reports whether f, which must not be zero, selects the given name.
+func (f filter) selects(name oci.Image) bool {
+	if f.image == (oci.Image{}) {
+		return name.Digest == f.digests[0]
+	}
+	return name.Repository == f.image.Repository && name.Digest == cmp.Or(f.image.Digest, name.Digest)
 }
 
 // list returns the farm's images that match kind and f. It queries all members for their stored images, and the leader
@@ -224,8 +234,14 @@ func (v *inventory) images() []imageapi.Image {
 		}
 	}
 
-	var images []imageapi.Image
+	byText := make(map[string]oci.Image, len(v.names)) // formatting a name for each comparison would be slow
 	for name := range v.names {
+		byText[name.String()] = name
+	}
+
+	images := slices.Grow([]imageapi.Image(nil), len(byText))
+	for _, text := range slices.Sorted(maps.Keys(byText)) {
+		name := byText[text]
 		i := v.byDigest[name.Digest]
 		i.Name = name
 		i.Kind = v.kinds[name.ByDigest()]
@@ -233,8 +249,6 @@ func (v *inventory) images() []imageapi.Image {
 			images = append(images, i)
 		}
 	}
-
-	slices.SortFunc(images, func(a, b imageapi.Image) int { return cmp.Compare(a.Name.String(), b.Name.String()) })
 	return images
 }
 

@@ -141,7 +141,11 @@ func (s *server) ListStored(ctx context.Context, q *rolloutpb.ListRequest) (*rol
 		return nil, err
 	}
 
-	images, err := s.cache.list(ctx, image)
+	list := s.cache.list
+	if s.deps.Hosted.Hosts(image.Repository) && !image.Digest.IsZero() {
+		list = s.cache.listHosted
+	}
+	images, err := list(ctx, image)
 	if err != nil {
 		return nil, err
 	}

@@ -81,7 +81,8 @@ func (wr *Warmer) fetchSignatureBlobs(ctx context.Context, t *task, c content) e
 // readSignature does not follow an index's entries.
 func readSignature(read manifestReader, d oci.Digest) (content, error) {
 	c := content{sizes: map[oci.Digest]int64{}}
-	_, err := c.add(read, d, nil)
+	o, err := read.outline(d, nil)
+	c.add(d, o)
 	return c, err
 }
 
