@@ -20,6 +20,10 @@ const (
 	swarmLifetime  = time.Second // while a host is downloading the image
 )
 
+// A list of images is cached for another listLifetime for every imagesPerLifetime images, up to imageapi.MaxListed. A
+// long list is expensive for every server to produce.
+const imagesPerLifetime = 2500
+
 // collectTimeout is the timeout for each step of collecting image data.
 const collectTimeout = 5 * time.Second
 
@@ -89,7 +93,9 @@ func (d *Dashboard) images(ctx context.Context, who viewer) (listView, time.Dura
 			l.Result, err = d.deps.Images.List(ctx, imageapi.Request{Kind: imageapi.Cached})
 		}
 		d.notePulls(l.Images)
-		return d.newListView(l), d.scaled(listLifetime), err
+
+		lifetimes := 1 + min(len(l.Images), imageapi.MaxListed)/imagesPerLifetime
+		return d.newListView(l), d.scaled(time.Duration(lifetimes) * listLifetime), err
 	})
 	switch {
 	case err != nil || who == operatorViewer:

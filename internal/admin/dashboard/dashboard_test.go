@@ -30,7 +30,8 @@ const token, local = "0123456789abcdef", "127.0.0.1:1"
 // pinned. The private image is the latest deployment, and its name also appears in KeepRules and Blocks.
 type farm struct {
 	adminserver.Farm
-	listCalls atomic.Int64
+	listCalls   atomic.Int64
+	otherImages int // the number of additional images to list
 }
 
 func (*farm) NodeStatus() adminapi.NodeStatus { return adminapi.NodeStatus{ID: "a"} }
@@ -67,6 +68,10 @@ func (f *farm) List(context.Context, imageapi.Request) (r imageapi.Result, _ err
 		name := imageAt(path)
 		r.Images = append(r.Images, imageapi.Image{Name: name})
 		r.Pins = append(r.Pins, imageapi.Pin{Name: name})
+	}
+
+	for range f.otherImages {
+		r.Images = append(r.Images, r.Images[0])
 	}
 
 	secret := r.Images[1].Name
@@ -198,6 +203,17 @@ func TestEventStreamLimitsClientsAndSharesResults(t *testing.T) {
 		clients.Wait()
 		if got := f.listCalls.Load(); got != 3 {
 			t.Errorf("List was called %d times in 25s; want 3", got)
+		}
+	})
+}
+
+func TestEventStreamRefreshesLongListLessOften(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := &farm{otherImages: imageapi.MaxListed}
+		events(serve(f, 35*time.Second), subscription(local, ""))
+
+		if got := f.listCalls.Load(); got != 2 {
+			t.Errorf("List was called %d times in 35s; want 2", got)
 		}
 	})
 }
