@@ -131,6 +131,18 @@ func figures() []figure {
 			measure: measureManyBlobs,
 		},
 		{
+			name:    "pushes",
+			about:   "CPU of one and three servers that accept 100 and 500 small images",
+			runTime: 60 * time.Second,
+			measure: measurePushes,
+		},
+		{
+			name:    "many-images",
+			about:   "CPU of exports, listings and the dashboard with 1,000 and 10,000 hosted images",
+			runTime: 210 * time.Second,
+			measure: measureManyImages,
+		},
+		{
 			name:    "puppets",
 			about:   "CPU and memory of a layer's owner while 1,000 emulated members pull it",
 			runTime: 40 * time.Second,

@@ -25,6 +25,7 @@ func sections() []section {
 		{"Failures and overload", []string{"owner-dies", "busy-hosts", "disks-stall"}},
 		{"Scaling with farm size", []string{scaleFigure}},
 		{"Waves and power loss in large farms", []string{wavesFigure, powerFigure}},
+		{"Hosted images", []string{"pushes", "many-images"}},
 		{"Resource usage", []string{"cpu", "warm-read", "idle", "many-blobs", "puppets"}},
 	}
 }
