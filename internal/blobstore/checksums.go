@@ -187,6 +187,9 @@ func (v *verification) matchesChecksums(f *os.File, i int, off, end int64) bool 
 		if b.off+b.size <= off || b.off >= end {
 			continue
 		}
+		if b.sum.Load() == 0 { // the piece must be hashed anyway, so do not read the block twice
+			return false
+		}
 		if data := buf[:b.size]; v.checker.dir.ReadAt(f, data, b.off) != nil || !b.matches(data) {
 			return false
 		}
