@@ -61,11 +61,21 @@ Existing files are kept, so it is safe to run the command repeatedly from a scri
 
 // initDirectory creates the token files that are missing in dir, and prints their paths.
 func (a *app) initDirectory(dir string) error {
-	server, agent, err := loadOrCreateTokens(dir, token.NewSecret().ServerToken())
+	fresh := token.NewSecret().ServerToken()
+	server, agent, err := loadOrCreateTokens(dir, fresh)
 	if err != nil {
 		return err
 	}
-	return a.printTokens(server, agent, dir)
+
+	if err := a.printTokens(server, agent, dir); err != nil {
+		return err
+	}
+
+	// After a compromise, an operator could otherwise mistake the compromised tokens for new tokens.
+	if server.Farm() != fresh.Farm() {
+		a.inform("warning: kept the existing tokens in %s; to create new tokens, use an empty directory", dir)
+	}
+	return nil
 }
 
 // loadOrCreateTokens returns the tokens in dir, and checks that both belong to the same farm. It creates any missing

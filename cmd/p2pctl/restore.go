@@ -40,7 +40,7 @@ The command lists the new catalog's users and pins. Review them if a server was 
 	cmd.Flags().BoolVar(&opts.Force, "force", false,
 		"replace the catalog even if it is working and contains user data, or has changed since the backup")
 	cmd.Flags().BoolVar(&opts.PreRotation, "pre-rotation", false,
-		"restore the catalog that the servers had before their token changed")
+		"restore the catalog that the servers had before they moved to a new farm")
 	cmd.Flags().BoolVar(&opts.Empty, "empty", false, "start with an empty catalog: no users, pins or pushed images")
 	return cmd
 }

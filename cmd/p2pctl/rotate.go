@@ -31,7 +31,8 @@ order, and then run p2pctl token finish. The old tokens remain valid until then.
 rotation, give the hosts their old tokens again.
 
 The command fails if a rotation is already open, or if a host is unreachable or runs a release
-that cannot rotate tokens. If DIR has tokens from an earlier run, they are kept.
+that cannot rotate tokens. If DIR has tokens from an earlier run, they are kept. Otherwise,
+each run creates different tokens, and all hosts must use tokens from the same run.
 
 If an attacker may have used the server token, create a new farm with p2pctl init instead.`,
 		Args: cobra.NoArgs,
@@ -66,11 +67,12 @@ CA bundle:    %s
 
 Nothing has changed yet. To rotate the tokens:
 1. Give the CA bundle to all clients that trust the farm's CA, such as CI runners.
-2. On each server, one at a time, run:
+2. Copy one of the tokens to each host, and use the servers' addresses as the seeds.
+   On each server, one at a time, run:
      sudo p2pctl join SEED... --server --token-file %s
    On all other hosts, run:
      sudo p2pctl join SEED... --token-file %s
-3. On a server, run:
+3. When p2pctl status reports that all hosts have switched, run on a server:
      sudo p2pctl token finish
 `, serverPath, agentPath, filepath.Join(dir, caBundleFile), shellWord(serverPath), shellWord(agentPath)))
 }
