@@ -23,6 +23,8 @@ type blocklist struct {
 	refuted *recent.Set[oci.Digest]
 	// limited holds the blobs that another node has just given up on because of the upstream's rate limit.
 	limited *recent.Set[oci.Digest]
+	// orphaned holds the blobs whose owner another node has just failed to reach.
+	orphaned *recent.Set[oci.Digest]
 }
 
 type blobNode struct {
@@ -32,11 +34,12 @@ type blobNode struct {
 
 func newBlocklist(t *tracker.Tracker) *blocklist {
 	return &blocklist{
-		tracker: t,
-		parents: recent.NewSet[blobNode](timing.HintTTL),
-		unable:  recent.NewSet[blobNode](timing.HintTTL),
-		refuted: recent.NewSet[oci.Digest](timing.BanDuration),
-		limited: recent.NewSet[oci.Digest](timing.HintTTL),
+		tracker:  t,
+		parents:  recent.NewSet[blobNode](timing.HintTTL),
+		unable:   recent.NewSet[blobNode](timing.HintTTL),
+		refuted:  recent.NewSet[oci.Digest](timing.BanDuration),
+		limited:  recent.NewSet[oci.Digest](timing.HintTTL),
+		orphaned: recent.NewSet[oci.Digest](timing.HintTTL),
 	}
 }
 

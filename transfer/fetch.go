@@ -50,7 +50,7 @@ func (s *blobSwarm) fetch(ctx context.Context) error {
 		request.Hosted = s.demand.IsHosted()
 		request.Owner = s.thisNode
 		if !localOnly {
-			request.Owner = s.ownerOf(ctx, s.digest, s.demand.Access())
+			request.Owner = s.preferHolder(ctx, s.ownerOf(ctx, s.digest, s.demand.Access()))
 		}
 
 		localErr = nil
@@ -69,6 +69,29 @@ func (s *blobSwarm) fetch(ctx context.Context) error {
 		localOnly = errors.Is(localErr, oci.ErrDenied) && s.demand.Access().Node != ""
 	}
 	return nil
+}
+
+// preferHolder wraps a search.Request.Owner function. If a peer has failed over from the blob's owner, the result
+// selects a holder, if there is one. Otherwise, that peer would wait for the owner a second time, until this node has
+// also found it unresponsive.
+func (s *blobSwarm) preferHolder(
+	ctx context.Context, next func(*ring.View, []string) string,
+) func(*ring.View, []string) string {
+	owner := s.members.View().Owner(s.digest)
+	if !s.blocklist.orphaned.Has(s.digest) || owner == s.cfg.Self.ID || slices.Contains(s.tracker.Lost(), owner) {
+		return next
+	}
+	if s.tracker.FindHolder(ctx, s.digest, s.blocklist.nodesFor(s.digest), false) == "" {
+		return next
+	}
+
+	return func(view *ring.View, without []string) string {
+		holder := s.tracker.Holder(s.digest, s.cfg.Self.Zone, append(slices.Clip(without), s.cfg.Self.ID))
+		if holder != "" && !s.isInOtherZone(holder) { // other zones are reached through a gateway (P11)
+			return holder
+		}
+		return next(view, without)
+	}
 }
 
 func isRateLimit(err error) bool {

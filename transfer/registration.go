@@ -66,6 +66,9 @@ func (mgr *Manager) Register(stream transferpb.Transfer_RegisterServer) error {
 	if q.GetRateLimited() {
 		mgr.blocklist.limited.Add(d)
 	}
+	if slices.Contains(q.GetLost(), mgr.members.View().Owner(d)) {
+		mgr.blocklist.orphaned.Add(d)
+	}
 
 	s, moved, err := mgr.swarmFor(d, repo, q)
 	if err != nil {

@@ -38,6 +38,7 @@ type openRequest struct {
 	cancel        context.CancelFunc
 	sent          time.Duration
 	received      int64  // bytes that the connection had received when the request was sent
+	totalReceived int64  // the same for the whole node
 	releaseBudget func() // subtracts the piece from Resources.receiving; idempotent
 }
 
@@ -120,6 +121,47 @@ func (d *downloader) recordProgress(now time.Duration) {
 	}
 }
 
+// markSlowNeighbours marks the neighbours that send little although this node's link is mostly idle. It reports whether
+// other nodes might be faster. The caller holds mu.
+func (d *downloader) markSlowNeighbours(now time.Duration) (needsOthers bool) {
+	if !d.fetcher.HasHolder() || d.peers.IsCPUStarved() {
+		return false
+	}
+
+	patience := d.link.patience()
+	for r, open := range d.requests {
+		n := d.neighbours.byHandle[r.Peer]
+		_, size := d.List.Bounds(r.Piece)
+		hasArrived := n.conn.Load().Received()-open.received >= size // the piece may be waiting for the disk
+		elapsed := now - open.sent
+		if elapsed < patience || hasArrived {
+			continue
+		}
+
+		usage, isKnown := d.link.usage(elapsed, d.totalReceived()-open.totalReceived)
+		if usage >= 0.5 {
+			continue
+		}
+
+		needsOthers = true
+		if isKnown && len(d.slowNeighbours.Keys()) < maxSlowNeighbours {
+			d.slowNeighbours.Add(n.node.ID)
+			d.fetcher.SetSlow(r.Peer, true)
+		}
+	}
+	return needsOthers
+}
+
+// isDuplicated reports whether the piece of r has also been requested from another neighbour. The caller holds mu.
+func (d *downloader) isDuplicated(r swarm.Request) bool {
+	for other := range d.requests {
+		if other.Piece == r.Piece && other.Peer != r.Peer {
+			return true
+		}
+	}
+	return false
+}
+
 func (d *downloader) cancelUnneeded() {
 	for _, unneeded := range d.fetcher.Cancels() {
 		for r, open := range d.requests {
@@ -144,6 +186,7 @@ func (d *downloader) request(r swarm.Request) {
 		cancel:        cancel,
 		sent:          d.now(),
 		received:      n.conn.Load().Received(),
+		totalReceived: d.totalReceived(),
 		releaseBudget: sync.OnceFunc(func() { d.receiving.Add(-size) }),
 	}
 	d.requests[r] = open
@@ -168,6 +211,9 @@ func (d *downloader) request(r swarm.Request) {
 		if err == nil {
 			took := d.now() - open.sent
 			d.pieceTimes.Observe(took)
+			if size == d.List.PieceSize() {
+				d.link.record(took, d.totalReceived()-open.totalReceived, r.Duplicate || d.isDuplicated(r))
+			}
 			d.pipeline.record(size, took, len(d.requests))
 			d.fetcher.SetOutstanding(d.pipeline.depth)
 			d.recordStored(r.Piece, r.Peer, true)

@@ -169,7 +169,13 @@ func (x *Exchange) step() time.Duration {
 	}
 
 	x.streams.findNeighbours(now)
+	if x.downloads.markSlowNeighbours(now) {
+		x.streams.useSpare()
+	}
 	wait := min(x.downloads.requestPieces(now), x.uploads.scatterPieces(now), x.streams.replaceUnreachable(now))
+	if len(x.downloads.requests) > 0 {
+		wait = min(wait, x.link.patience()/2) // data can trickle in for a long time without an event
+	}
 	x.streams.announcePieces(now)
 
 	if at, ok := x.fetcher.NextWake(now); ok {

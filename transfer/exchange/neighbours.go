@@ -91,6 +91,7 @@ func (t *neighbourTable) checkHealth(n *neighbour, f *swarm.Fetcher) {
 	id := n.node.ID
 	n.impaired = id == t.bypassed || t.isImpaired(id)
 	f.SetDegraded(n.handle, n.impaired || t.peers.StatusOf(id) != peers.Responsive)
+	f.SetSlow(n.handle, t.slowNeighbours.Has(id))
 }
 
 // registered returns the number of open Register streams to this node.

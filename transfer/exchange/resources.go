@@ -55,7 +55,9 @@ type Resources struct {
 	start            time.Time
 	sendMeter        progress.Meter
 	recentNeighbours *recent.Set[string] // nodes that have recently been neighbours in any swarm
+	slowNeighbours   *recent.Set[string] // nodes that have recently left this node's link idle
 	pieceTimes       latency.Meter       // latency of piece requests across all swarms
+	link             linkMeter
 
 	receiving atomic.Int64        // bytes of pieces in flight from peers
 	sending   sendWindow          // bytes of pieces in flight to peers
@@ -75,6 +77,7 @@ func NewResources(cfg Config, deps Deps) *Resources {
 		upstreamBytes:    deps.UpstreamBytes,
 		start:            time.Now(),
 		recentNeighbours: recent.NewSet[string](timing.HintTTL),
+		slowNeighbours:   recent.NewSet[string](timing.HintTTL),
 		pieceTimes:       latency.Meter{Max: timing.MaxHedgeDelay},
 		sending:          sendWindow{limit: cfg.Budget / 4, to: make(map[string]backlog)}, // ample for any link speed
 		hashing:          make(chan struct{}, 2*runtime.GOMAXPROCS(0)),

@@ -245,6 +245,35 @@ func TestTakeoverWhenOwnerStopsResponding(t *testing.T) {
 	}
 }
 
+// An owner that repeatedly hangs and recovers delays each pull of a cached blob by about a second.
+func TestFlappingOwnerDelaysPullsOnlyBriefly(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 5}) // the successor may lack the blob
+		owner, holder, puller := f.Nodes[1], f.Nodes[2], f.Nodes[3]
+		var blobs []oci.Digest
+		for i := range uint64(4) {
+			blobs = append(blobs, testfarm.PutOwnedBy(t, f, owner, 500*i, mib))
+			testfarm.PullAt(t, testfarm.AppRepo, blobs[i], holder)
+		}
+		time.Sleep(15 * time.Second) // wait for the swarms to close
+
+		for _, d := range blobs {
+			owner.Host.Disconnect()
+			recovery := time.Now().Add(8 * time.Second)
+			time.AfterFunc(time.Until(recovery), owner.Host.Reconnect)
+
+			began := time.Now()
+			testfarm.PullAt(t, testfarm.AppRepo, d, puller)
+			testfarm.WantWithin(t, "the pull", time.Since(began), 1250*time.Millisecond)
+			time.Sleep(time.Until(recovery) + time.Second)
+
+			if sent := testfarm.UpstreamBytes(f, d); sent != mib {
+				t.Errorf("upstream sent %d bytes; want one copy of %d", sent, mib)
+			}
+		}
+	})
+}
+
 // Replacing a tenth of the hosts during a pull causes almost no extra upstream traffic (P1, P3, P13). The test pauses
 // the upstream at a piece boundary, so that no partly downloaded piece is lost with a host.
 func TestPullSurvivesHostReplacement(t *testing.T) {

@@ -135,6 +135,30 @@ func TestPullMovesAwayFromSlowHolder(t *testing.T) {
 	})
 }
 
+// A host that was offered only slow holders of a small blob falls back to the owner.
+func TestPullLeavesHoldersThatAreAllSlow(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 4})
+		owner, holders, puller := f.Nodes[0], f.Nodes[1:4], f.Nodes[4]
+		earlier := testfarm.PutOwnedBy(t, f, owner, 500, 2*mib) // shows the puller how fast its link is
+		testfarm.PullAt(t, testfarm.AppRepo, earlier, holders...)
+		testfarm.PullAt(t, testfarm.AppRepo, earlier, puller)
+		d := testfarm.PutOwnedBy(t, f, owner, 1, 6*mib)
+		testfarm.PullAt(t, testfarm.AppRepo, d, holders...)
+		time.Sleep(15 * time.Second) // wait for the swarms to close
+
+		slow := simnet.LAN()
+		slow.Up /= 50 // one piece takes 420 ms
+		for _, n := range holders {
+			n.Host.SetNetworkLink(slow)
+		}
+
+		began := time.Now()
+		testfarm.PullAt(t, testfarm.AppRepo, d, puller)
+		testfarm.WantWithin(t, "the pull", time.Since(began), 300*time.Millisecond) // 50 ms at the link's speed
+	})
+}
+
 // Later waves use the holders in their own zone, so a blob still enters each zone only once (P11).
 func TestWavesCrossZonesOnce(t *testing.T) {
 	testsize.Heavy(t)

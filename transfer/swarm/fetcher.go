@@ -60,6 +60,8 @@ type Fetcher struct {
 	present       uint64   // slots in use
 	seeding       uint64   // neighbours with PeerInfo.Seeding set
 	degraded      uint64   // neighbours that are known to be slow
+	whole         uint64   // neighbours that had every piece when they joined
+	slow          uint64   // neighbours that leave this node's link idle; see SetSlow
 	stalled       uint64   // neighbours that have sent nothing since MarkStalled
 	uninteresting uint64   // neighbours with no requestable pieces
 	holders       []uint64 // neighbours that have each piece

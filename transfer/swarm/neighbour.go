@@ -43,6 +43,9 @@ func (f *Fetcher) AddPeer(p Peer, info PeerInfo, have *piece.Bitmap) bool {
 
 	f.slots[s].otherZone = info.OtherZone
 	f.setSeeding(s, info.Seeding)
+	if have != nil && have.Full() {
+		f.whole |= 1 << s
+	}
 	if have != nil {
 		for i := have.Next(0); i >= 0 && i < f.cfg.Pieces; i = have.Next(i + 1) {
 			f.addHolder(s, int32(i))
@@ -71,6 +74,8 @@ func (f *Fetcher) RemovePeer(p Peer) {
 	f.present &^= bit
 	f.seeding &^= bit
 	f.degraded &^= bit
+	f.whole &^= bit
+	f.slow &^= bit
 	f.stalled &^= bit
 	f.uninteresting &^= bit
 
@@ -134,6 +139,34 @@ func (f *Fetcher) SetDegraded(p Peer, degraded bool) {
 	if degraded {
 		f.degraded |= 1 << s
 	}
+}
+
+// SetSlow records whether neighbour p sends much less than this node could receive. A slow neighbour is used only for
+// pieces that no lightly loaded holder has. Unlike a degraded neighbour, it still counts for Held, so it never causes
+// an upstream download. SetSlow ignores unknown neighbours.
+func (f *Fetcher) SetSlow(p Peer, slow bool) {
+	s, ok := f.slotOf[p]
+	if !ok {
+		return
+	}
+	f.slow &^= 1 << s
+	if slow {
+		f.slow |= 1 << s
+	}
+}
+
+// HasHolder reports whether a neighbour had the whole blob when it joined, and is not seeding. Without one, the swarm's
+// speed depends on how fast new pieces spread, so an idle link does not mean that a neighbour is slow.
+func (f *Fetcher) HasHolder() bool { return f.whole&^f.seeding != 0 }
+
+// hasIdleSource reports whether a lightly loaded holder with no sign of trouble can send the piece.
+func (f *Fetcher) hasIdleSource(piece int32) bool {
+	for m := f.lightlyLoaded(f.holders[piece] & f.whole &^ (f.slow | f.degraded | f.seeding)); m != 0; m &= m - 1 {
+		if n := &f.slots[bits.TrailingZeros64(m)]; n.late == 0 && n.failures == 0 && !n.otherZone {
+			return true
+		}
+	}
+	return false
 }
 
 func (f *Fetcher) isDegraded(s int) bool { return f.degraded&(1<<s) != 0 }

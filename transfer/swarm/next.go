@@ -138,8 +138,11 @@ func (f *Fetcher) pickRequest(free uint64, now time.Duration) (Request, bool) {
 
 	if piece, from, ok := f.pickPiece(peers); ok {
 		f.idleSince = never
-		return f.request(piece, f.bestPeer(f.holders[piece]&from), now,
-			pendingPiece{wanted: f.wanted.has(int(piece))}), true
+		s := f.bestPeer(f.holders[piece] & from)
+		if f.slow&(1<<s) != 0 && f.hasIdleSource(piece) {
+			return f.pickRequest(free&^(1<<s), now)
+		}
+		return f.request(piece, s, now, pendingPiece{wanted: f.wanted.has(int(piece))}), true
 	}
 	if f.needsSeeder(now) && free&f.seeding&f.holders[f.wanted.from] != 0 {
 		return f.requestFromSeeder(int32(f.wanted.from), free, now), true
@@ -210,6 +213,9 @@ func (f *Fetcher) pickDuplicate(free uint64, now time.Duration) (Request, bool) 
 		}
 
 		others := f.holders[piece] & free
+		if others&f.slow != 0 && f.hasIdleSource(piece) {
+			others &^= f.slow
+		}
 		for j := range f.pending.all {
 			if pd := &f.pending.all[j]; pd.piece == piece {
 				if !pd.overdue {
@@ -293,7 +299,7 @@ func (f *Fetcher) bestPeer(peers uint64) int8 {
 		if n.otherZone {
 			cost++
 		}
-		if f.isSlow(n) || f.isDegraded(s) {
+		if f.isSlow(n) || (f.degraded|f.slow)&(1<<s) != 0 {
 			cost += 1 << 20
 		}
 

@@ -127,11 +127,17 @@ func (f *Fetcher) expiresAt(pd *pendingPiece) time.Duration {
 	return pd.touched + f.cfg.StallAfter + f.slack
 }
 
-// hasBetterSource reports whether a piece requested from a degraded neighbour is available from a healthy neighbour.
-// Without this check, such a request might never become overdue, because the degraded neighbour inflates the time
+// hasBetterSource reports whether a piece requested from a degraded or slow neighbour is available from a healthy
+// neighbour. Without this check, such a request might never become overdue, because its neighbour inflates the time
 // estimate.
 func (f *Fetcher) hasBetterSource(pd *pendingPiece) bool {
-	return pd.slot != notRequested && f.isDegraded(int(pd.slot)) && f.holders[pd.piece]&^f.degraded != 0
+	if pd.slot == notRequested {
+		return false
+	}
+	if f.slow&(1<<pd.slot) != 0 && f.hasIdleSource(pd.piece) {
+		return true
+	}
+	return f.isDegraded(int(pd.slot)) && f.holders[pd.piece]&^f.degraded != 0
 }
 
 // expirePending marks requests as overdue if they are late or have a better source. It also stops waiting for

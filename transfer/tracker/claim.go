@@ -81,8 +81,11 @@ func (t *Tracker) Claim(ctx context.Context, q ClaimRequest) (*Claim, error) {
 func (t *Tracker) queryClaimants(ctx context.Context, q ClaimRequest) ([]Holding, error) {
 	mine := &nodeClaim{node: t.cfg.Self.ID, hasPieces: q.HasPieces}
 	nodes := t.nodesToQuery(q.Digest, q.QueryAll)
-	found := t.locate(ctx, q.Digest, nodes, mine)
-	found = append(found, t.locate(ctx, q.Digest, t.referredNodes(found, nodes), mine)...)
+	skipped := slices.Concat(q.Excluded, q.Avoid)
+	found := t.locate(ctx, q.Digest, nodes, mine, skipped)
+	if !slices.ContainsFunc(found, func(h Holding) bool { return h.isWholeExcept(skipped) }) {
+		found = append(found, t.locate(ctx, q.Digest, t.referredNodes(found, nodes), mine, skipped)...)
+	}
 	if ctx.Err() != nil {
 		return nil, context.Cause(ctx)
 	}

@@ -174,7 +174,7 @@ func (t *Tracker) FetchManifest(ctx context.Context, d oci.Digest, allMembers bo
 	}
 
 	var found []string
-	for _, h := range t.locate(ctx, d, t.nodesToQuery(d, allMembers), nil) {
+	for _, h := range t.locate(ctx, d, t.nodesToQuery(d, allMembers), nil, tried) {
 		if h.Whole {
 			found = append(found, h.Node.ID)
 		}
@@ -203,7 +203,7 @@ func (t *Tracker) queryOwnerForHolders(ctx context.Context, d oci.Digest) (ids [
 		return nil, false
 	}
 
-	found := t.locate(ctx, d, []member.Member{owner}, nil)
+	found := t.locate(ctx, d, []member.Member{owner}, nil, nil)
 	if len(found) == 0 {
 		return nil, false
 	}

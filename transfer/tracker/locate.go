@@ -1,8 +1,10 @@
 package tracker
 
 import (
+	"cmp"
 	"context"
 	"slices"
+	"time"
 
 	"github.com/pullonce/pullonce/internal/blobstore/piece"
 	"github.com/pullonce/pullonce/internal/farm/member"
@@ -27,15 +29,37 @@ type Holding struct {
 	settled bool       // Node is the owner and its holder records are complete
 }
 
+// otherHoldersWait is how long locate collects further responses after it has found a holder.
+const otherHoldersWait = 50 * time.Millisecond
+
 // locate queries nodes for their copies of d and returns the successful responses. If claim is non-nil, it is sent with
 // the queries. Unresponsive nodes are queried too, because they may just have been busy.
-func (t *Tracker) locate(ctx context.Context, d oci.Digest, nodes []member.Member, claim *nodeClaim) []Holding {
+//
+// Only the answer that no node has the blob requires every response (ADR 49). locate therefore stops waiting soon after
+// it finds a holder that is not in the without list.
+func (t *Tracker) locate(
+	ctx context.Context, d oci.Digest, nodes []member.Member, claim *nodeClaim, without []string,
+) []Holding {
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+
 	q := &trackerpb.LocateRequest{Digest: d.String(), Node: t.cfg.Self.ID}
 	if claim != nil {
 		q.Claim = true
 		q.HasPieces = claim.hasPieces
 	}
-	return queryAll(nodes, func(m member.Member) (Holding, error) { return t.locateAt(ctx, m, d, q) })
+	return queryAll(nodes, func(m member.Member) (Holding, error) {
+		h, err := t.locateAt(ctx, m, d, q)
+		if h.isWholeExcept(without) {
+			time.AfterFunc(otherHoldersWait, cancel)
+		}
+		return h, err
+	})
+}
+
+// isWholeExcept reports whether h is the whole blob on a node that is not in the without list.
+func (h Holding) isWholeExcept(without []string) bool {
+	return h.Whole && !slices.Contains(without, h.Node.ID)
 }
 
 // locateAt sends q to one node and returns a description of that node's copy of d. Invalid piece lists and bitmaps are
@@ -82,15 +106,17 @@ func (t *Tracker) locateAt(
 }
 
 // FindHolder queries peers and returns one that has the entire blob and is not in the without list, or "" if there is
-// none. It does not announce a claim. If allMembers is set, it also queries members that have not announced the blob;
-// see nodesToQuery.
+// none. It records the holders that it finds, and does not announce a claim. If allMembers is set, it also queries
+// members that have not announced the blob; see nodesToQuery.
 func (t *Tracker) FindHolder(ctx context.Context, d oci.Digest, without []string, allMembers bool) string {
-	for _, h := range t.locate(ctx, d, t.nodesToQuery(d, allMembers), nil) {
-		if h.Whole && !slices.Contains(without, h.Node.ID) {
-			return h.Node.ID
+	var first string
+	for _, h := range t.locate(ctx, d, t.nodesToQuery(d, allMembers), nil, without) {
+		if h.isWholeExcept(without) {
+			t.AddHolder(d, h.Node.ID)
+			first = cmp.Or(first, h.Node.ID)
 		}
 	}
-	return ""
+	return first
 }
 
 // IsCold reports whether the blob is new to the farm, meaning that no other node has or is fetching any part of it. It

@@ -47,13 +47,15 @@ type Network struct {
 	forwarderSeed maphash.Seed // randomizes the choice of forwarders
 
 	statuses    *lru.Cache[string, Status] // by node ID; omits responsive peers
-	responses   latency.Meter              // ping round-trip times
+	responses   latency.Meter              // median ping round-trip times
 	pauses      latency.Meter              // local scheduling delays
 	idle        idleConns
 	lostCount   atomic.Int64
 	received    atomic.Int64 // bytes
 	rejections  rejectionLog // rejected incoming connections
 	tlsFailures rejectionLog // outgoing connections whose handshake failed
+
+	measuringSince atomic.Pointer[time.Time] // nil unless measureLoad is running
 
 	mu     sync.Mutex
 	conns  map[string]*Conn  // by address

@@ -65,7 +65,7 @@ func (n *Network) markLost(id string, status Status) {
 }
 
 // HedgeDelay returns how long to wait for an unresponsive peer before also trying another source. The delay grows when
-// peers respond slowly or this host is overloaded.
+// most peers respond slowly or this host is overloaded. One slow peer does not affect it; see measureLoad.
 func (n *Network) HedgeDelay() time.Duration {
 	return min(max(n.responses.Extend(timing.MinHedgeDelay), n.pauses.Extend(timing.MinHedgeDelay)),
 		timing.MaxHedgeDelay)
@@ -162,6 +162,9 @@ func (n *Network) runProbe(m member.Member) bool {
 
 	start := time.Now()
 	hedgeDelay := n.HedgeDelay()
+	responded := make(chan struct{})
+	defer time.AfterFunc(slowResponse, func() { n.measureLoad(m.PeerAddr, responded) }).Stop()
+
 	id, _, err := n.ping(ctx, m.PeerAddr)
 	if err != nil && time.Since(start) < hedgeDelay { // retry in case the connection was stale
 		id, _, err = n.ping(ctx, m.PeerAddr)
@@ -170,8 +173,8 @@ func (n *Network) runProbe(m member.Member) bool {
 	took := time.Since(start)
 	switch {
 	case err == nil && id == m.ID:
-		// Cap the sample so that one stalled peer cannot push HedgeDelay to its maximum.
-		n.responses.Observe(min(took, hedgeDelay))
+		n.recordResponse()
+		close(responded)
 		n.MarkAlive(m.ID)
 		return true
 	case errors.Is(err, ErrClosed):
@@ -218,8 +221,9 @@ func (n *Network) AwaitUnresponsive(ctx context.Context, m member.Member) bool {
 		return true
 	}
 
-	for ctx.Err() == nil {
-		if n.StatusOf(m.ID) == Responsive && !n.awaitIdle(ctx, conn, time.Now(), 2, nil) {
+	// Send the first ping early, because the peer may have failed before the call began.
+	for share := time.Duration(10); ctx.Err() == nil; share = 2 {
+		if n.StatusOf(m.ID) == Responsive && !n.awaitIdle(ctx, conn, time.Now(), share, nil) {
 			return false
 		}
 		if !n.Reachable(ctx, m) {

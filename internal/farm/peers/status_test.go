@@ -89,9 +89,6 @@ func TestProbeIsReusedAndContinuesAfterCallerReturns(t *testing.T) {
 		if got := n.StatusOf(probeTarget.ID); got != Responsive {
 			t.Errorf("peer status after a late reply = %v; want Responsive", got)
 		}
-		if got := n.HedgeDelay(); got <= timing.MinHedgeDelay {
-			t.Errorf("HedgeDelay() after a late reply = %v; want more than %v", got, timing.MinHedgeDelay)
-		}
 	})
 }
 
