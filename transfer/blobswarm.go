@@ -47,6 +47,7 @@ type blobSwarm struct {
 	// fromUpstream is true while this node downloads the blob from the upstream, and after that download succeeds.
 	fromUpstream atomic.Bool
 	rateLimited  atomic.Bool // this node's latest download from the upstream failed with status 429
+	isTooSlow    atomic.Bool // this node has left the download to its successor; see shouldLeaveDownload
 
 	// Events received by run.
 	ticks      chan struct{}      // the swarm is due for a check

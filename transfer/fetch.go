@@ -48,6 +48,7 @@ func (s *blobSwarm) fetch(ctx context.Context) error {
 	for !s.local.isWhole() {
 		request.Excluded = s.blocklist.nodesFor(s.digest)
 		request.Hosted = s.demand.IsHosted()
+		request.Impaired = s.isTooSlow.Load()
 		request.Owner = s.thisNode
 		if !localOnly {
 			request.Owner = s.preferHolder(ctx, s.ownerOf(ctx, s.digest, s.demand.Access()))
@@ -59,6 +60,9 @@ func (s *blobSwarm) fetch(ctx context.Context) error {
 			break
 		}
 
+		if errors.Is(err, errSlowLink) { // search again, with this node as the last choice
+			continue
+		}
 		if !s.demand.nextAccess(err) {
 			return err
 		}
@@ -199,6 +203,10 @@ func (s *blobSwarm) fetchLocally(ctx context.Context, a search.Attempt) error {
 		claim.Release(false)
 		return errNoEgress
 	}
+	if s.shouldLeaveDownload(ctx, a) {
+		claim.Release(false)
+		return errSlowLink
+	}
 
 	for _, id := range s.replacedNodes(a) {
 		s.announceTakeOver(id, false)
@@ -214,6 +222,19 @@ func (s *blobSwarm) fetchLocally(ctx context.Context, a search.Attempt) error {
 		reader.SkipRateLimitWait()
 	}
 	return s.readUpstream(ctx, claim, reader)
+}
+
+// shouldLeaveDownload reports whether another node should download the blob, because this node's link is slow. It
+// returns true at most once, so that this node still downloads the blob if no other node can.
+func (s *blobSwarm) shouldLeaveDownload(ctx context.Context, a search.Attempt) bool {
+	isLarge := s.demand.ManifestSize() >= minCheckedBlob
+	hasChoice := a.Cause == nil && !s.demand.IsHosted() && s.rootPath.parent() == ""
+	if !isLarge || !hasChoice || s.isTooSlow.Load() || !s.hasSlowLink(ctx) {
+		return false
+	}
+
+	s.isTooSlow.Store(true)
+	return true
 }
 
 // readUpstream downloads the pieces that no peer can supply, then releases claim. It returns a MovedError if another

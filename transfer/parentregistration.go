@@ -1,6 +1,7 @@
 package transfer
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"log/slog"
@@ -98,6 +99,10 @@ func (c *parentRegistration) open(ctx context.Context, without []string, token s
 		RateLimited:   c.limited,
 		DownloadLimit: c.peers.Download.Rate(),
 		Delegated:     c.rootPath.isDelegate(c.parent.ID),
+	}
+
+	if c.ownLink.wasSlow() { // a limit prevents scattering, which would make every node wait for this one
+		q.DownloadLimit = cmp.Or(q.DownloadLimit, slowRateThreshold)
 	}
 
 	if x := c.local.current(); x != nil {

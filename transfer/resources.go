@@ -34,6 +34,7 @@ type resources struct {
 	credentials tracker.Credentials
 	connections func(oci.Repository) int // may be nil
 	trials      trialGate
+	ownLink     linkCheck
 	diskFailed  chan struct{} // signalled when the disk rejects a blob
 	blocklist   *blocklist
 	unstorable  *recent.Set[oci.Digest] // blobs that the disk has recently rejected

@@ -61,9 +61,15 @@ func (c *Catalog) query(ctx context.Context, q *catalogpb.Query, stale bool) (*c
 	}
 
 	var err error
-	if stale {
+	switch {
+	case stale:
 		err = c.atAnyServer(ctx, remote)
-	} else {
+	case q.GetKind() == catalogpb.Query_KIND_PLAN: // every tag request waits for the plan
+		result, err = c.atLeaderOrMajority(ctx, q, func(ctx context.Context) (*catalogpb.QueryResult, error) {
+			err := c.atLeader(ctx, local, remote)
+			return result, err
+		})
+	default:
 		err = c.atLeader(ctx, local, remote)
 	}
 	if mayUseOwn && err != nil {
@@ -200,8 +206,8 @@ func (s *server) QuerySettings(ctx context.Context, p *catalogpb.QueryRequest) (
 	return s.query(ctx, p), nil
 }
 
-// query executes a query on the local replica if this node is the leader or the request allows stale reads. Otherwise
-// it replies with a redirect.
+// query executes a query on the local replica if this node is the leader, or the request is for a stale read or a read
+// from a majority. Otherwise it replies with a redirect.
 func (s *server) query(ctx context.Context, p *catalogpb.QueryRequest) *catalogpb.QueryReply {
 	r := s.catalog.local.current()
 	var result *catalogpb.QueryResult
@@ -210,6 +216,8 @@ func (s *server) query(ctx context.Context, p *catalogpb.QueryRequest) *catalogp
 	case s.catalog.lost.Load():
 		err = ErrLost
 	case r == nil || r.catalog != p.GetCatalog() || r.isEmpty():
+	case len(p.GetVoters()) > 0:
+		result, err = r.queryAsVoter(p.GetQuery(), p.GetVoters())
 	case p.GetStale():
 		result, err = r.machine.View().Query(p.GetQuery())
 	case r.isLeader():

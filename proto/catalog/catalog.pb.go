@@ -957,10 +957,13 @@ func (x *GrantReply) GetGrant() []byte {
 }
 
 type QueryRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Catalog       string                 `protobuf:"bytes,1,opt,name=catalog,proto3" json:"catalog,omitempty"`
-	Stale         bool                   `protobuf:"varint,2,opt,name=stale,proto3" json:"stale,omitempty"`
-	Query         *Query                 `protobuf:"bytes,3,opt,name=query,proto3" json:"query,omitempty"`
+	state   protoimpl.MessageState `protogen:"open.v1"`
+	Catalog string                 `protobuf:"bytes,1,opt,name=catalog,proto3" json:"catalog,omitempty"`
+	Stale   bool                   `protobuf:"varint,2,opt,name=stale,proto3" json:"stale,omitempty"`
+	Query   *Query                 `protobuf:"bytes,3,opt,name=query,proto3" json:"query,omitempty"`
+	// For a read from a majority: the sorted replica names of all voters. A voter that agrees with this list answers even
+	// if it is not the leader, provided that it has applied its whole log.
+	Voters        []string `protobuf:"bytes,4,rep,name=voters,proto3" json:"voters,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1012,6 +1015,13 @@ func (x *QueryRequest) GetStale() bool {
 func (x *QueryRequest) GetQuery() *Query {
 	if x != nil {
 		return x.Query
+	}
+	return nil
+}
+
+func (x *QueryRequest) GetVoters() []string {
+	if x != nil {
+		return x.Voters
 	}
 	return nil
 }
@@ -1511,11 +1521,12 @@ const file_proto_catalog_catalog_proto_rawDesc = "" +
 	"\n" +
 	"GrantReply\x126\n" +
 	"\bredirect\x18\x01 \x01(\v2\x1a.pullonce.catalog.RedirectR\bredirect\x12\x14\n" +
-	"\x05grant\x18\x02 \x01(\fR\x05grant\"m\n" +
+	"\x05grant\x18\x02 \x01(\fR\x05grant\"\x85\x01\n" +
 	"\fQueryRequest\x12\x18\n" +
 	"\acatalog\x18\x01 \x01(\tR\acatalog\x12\x14\n" +
 	"\x05stale\x18\x02 \x01(\bR\x05stale\x12-\n" +
-	"\x05query\x18\x03 \x01(\v2\x17.pullonce.catalog.QueryR\x05query\"\xb9\x04\n" +
+	"\x05query\x18\x03 \x01(\v2\x17.pullonce.catalog.QueryR\x05query\x12\x16\n" +
+	"\x06voters\x18\x04 \x03(\tR\x06voters\"\xb9\x04\n" +
 	"\x05Query\x120\n" +
 	"\x04kind\x18\x01 \x01(\x0e2\x1c.pullonce.catalog.Query.KindR\x04kind\x12\x1e\n" +
 	"\n" +

@@ -1307,6 +1307,118 @@ func (*TakeOverReply) Descriptor() ([]byte, []int) {
 	return file_proto_transfer_transfer_proto_rawDescGZIP(), []int{12}
 }
 
+type ProbeRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Padding       []byte                 `protobuf:"bytes,1,opt,name=padding,proto3" json:"padding,omitempty"`                                // ignored
+	WantsPadding  bool                   `protobuf:"varint,2,opt,name=wants_padding,json=wantsPadding,proto3" json:"wants_padding,omitempty"` // the reply must contain 256 KiB of padding
+	Target        string                 `protobuf:"bytes,3,opt,name=target,proto3" json:"target,omitempty"`                                  // ID of a member that the receiver must probe in both directions
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ProbeRequest) Reset() {
+	*x = ProbeRequest{}
+	mi := &file_proto_transfer_transfer_proto_msgTypes[13]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ProbeRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ProbeRequest) ProtoMessage() {}
+
+func (x *ProbeRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_proto_transfer_transfer_proto_msgTypes[13]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ProbeRequest.ProtoReflect.Descriptor instead.
+func (*ProbeRequest) Descriptor() ([]byte, []int) {
+	return file_proto_transfer_transfer_proto_rawDescGZIP(), []int{13}
+}
+
+func (x *ProbeRequest) GetPadding() []byte {
+	if x != nil {
+		return x.Padding
+	}
+	return nil
+}
+
+func (x *ProbeRequest) GetWantsPadding() bool {
+	if x != nil {
+		return x.WantsPadding
+	}
+	return false
+}
+
+func (x *ProbeRequest) GetTarget() string {
+	if x != nil {
+		return x.Target
+	}
+	return ""
+}
+
+type ProbeReply struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Padding       []byte                 `protobuf:"bytes,1,opt,name=padding,proto3" json:"padding,omitempty"`
+	DurationNs    int64                  `protobuf:"varint,2,opt,name=duration_ns,json=durationNs,proto3" json:"duration_ns,omitempty"` // how long the probe of the target took
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ProbeReply) Reset() {
+	*x = ProbeReply{}
+	mi := &file_proto_transfer_transfer_proto_msgTypes[14]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ProbeReply) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ProbeReply) ProtoMessage() {}
+
+func (x *ProbeReply) ProtoReflect() protoreflect.Message {
+	mi := &file_proto_transfer_transfer_proto_msgTypes[14]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ProbeReply.ProtoReflect.Descriptor instead.
+func (*ProbeReply) Descriptor() ([]byte, []int) {
+	return file_proto_transfer_transfer_proto_rawDescGZIP(), []int{14}
+}
+
+func (x *ProbeReply) GetPadding() []byte {
+	if x != nil {
+		return x.Padding
+	}
+	return nil
+}
+
+func (x *ProbeReply) GetDurationNs() int64 {
+	if x != nil {
+		return x.DurationNs
+	}
+	return 0
+}
+
 var File_proto_transfer_transfer_proto protoreflect.FileDescriptor
 
 const file_proto_transfer_transfer_proto_rawDesc = "" +
@@ -1438,14 +1550,24 @@ const file_proto_transfer_transfer_proto_rawDesc = "" +
 	"\x06digest\x18\x01 \x01(\tR\x06digest\x12\x12\n" +
 	"\x04node\x18\x02 \x01(\tR\x04node\x12\x16\n" +
 	"\x06outrun\x18\x03 \x01(\bR\x06outrun\"\x0f\n" +
-	"\rTakeOverReply2\xd7\x03\n" +
+	"\rTakeOverReply\"e\n" +
+	"\fProbeRequest\x12\x18\n" +
+	"\apadding\x18\x01 \x01(\fR\apadding\x12#\n" +
+	"\rwants_padding\x18\x02 \x01(\bR\fwantsPadding\x12\x16\n" +
+	"\x06target\x18\x03 \x01(\tR\x06target\"G\n" +
+	"\n" +
+	"ProbeReply\x12\x18\n" +
+	"\apadding\x18\x01 \x01(\fR\apadding\x12\x1f\n" +
+	"\vduration_ns\x18\x02 \x01(\x03R\n" +
+	"durationNs2\xa0\x04\n" +
 	"\bTransfer\x12T\n" +
 	"\bRegister\x12\".pullonce.transfer.RegisterRequest\x1a .pullonce.transfer.RegisterReply(\x010\x01\x12B\n" +
 	"\bExchange\x12\x18.pullonce.transfer.Haves\x1a\x18.pullonce.transfer.Haves(\x010\x01\x12G\n" +
 	"\x05Piece\x12\x1f.pullonce.transfer.PieceRequest\x1a\x1d.pullonce.transfer.PieceReply\x12G\n" +
 	"\x05Range\x12\x1f.pullonce.transfer.RangeRequest\x1a\x1d.pullonce.transfer.PieceReply\x12M\n" +
 	"\aScatter\x12!.pullonce.transfer.ScatterRequest\x1a\x1f.pullonce.transfer.ScatterReply\x12P\n" +
-	"\bTakeOver\x12\".pullonce.transfer.TakeOverRequest\x1a .pullonce.transfer.TakeOverReplyB8Z6github.com/pullonce/pullonce/proto/transfer;transferpbb\x06proto3"
+	"\bTakeOver\x12\".pullonce.transfer.TakeOverRequest\x1a .pullonce.transfer.TakeOverReply\x12G\n" +
+	"\x05Probe\x12\x1f.pullonce.transfer.ProbeRequest\x1a\x1d.pullonce.transfer.ProbeReplyB8Z6github.com/pullonce/pullonce/proto/transfer;transferpbb\x06proto3"
 
 var (
 	file_proto_transfer_transfer_proto_rawDescOnce sync.Once
@@ -1460,7 +1582,7 @@ func file_proto_transfer_transfer_proto_rawDescGZIP() []byte {
 }
 
 var file_proto_transfer_transfer_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
-var file_proto_transfer_transfer_proto_msgTypes = make([]protoimpl.MessageInfo, 13)
+var file_proto_transfer_transfer_proto_msgTypes = make([]protoimpl.MessageInfo, 15)
 var file_proto_transfer_transfer_proto_goTypes = []any{
 	(RangeRequest_Mode)(0),  // 0: pullonce.transfer.RangeRequest.Mode
 	(PieceReply_Status)(0),  // 1: pullonce.transfer.PieceReply.Status
@@ -1477,19 +1599,21 @@ var file_proto_transfer_transfer_proto_goTypes = []any{
 	(*ScatterReply)(nil),    // 12: pullonce.transfer.ScatterReply
 	(*TakeOverRequest)(nil), // 13: pullonce.transfer.TakeOverRequest
 	(*TakeOverReply)(nil),   // 14: pullonce.transfer.TakeOverReply
-	(*peers.Error)(nil),     // 15: pullonce.peers.Error
+	(*ProbeRequest)(nil),    // 15: pullonce.transfer.ProbeRequest
+	(*ProbeReply)(nil),      // 16: pullonce.transfer.ProbeReply
+	(*peers.Error)(nil),     // 17: pullonce.peers.Error
 }
 var file_proto_transfer_transfer_proto_depIdxs = []int32{
 	3,  // 0: pullonce.transfer.RegisterRequest.node:type_name -> pullonce.transfer.Node
 	2,  // 1: pullonce.transfer.RegisterRequest.list:type_name -> pullonce.transfer.ListHeader
-	15, // 2: pullonce.transfer.RegisterReply.error:type_name -> pullonce.peers.Error
+	17, // 2: pullonce.transfer.RegisterReply.error:type_name -> pullonce.peers.Error
 	2,  // 3: pullonce.transfer.RegisterReply.list:type_name -> pullonce.transfer.ListHeader
 	6,  // 4: pullonce.transfer.RegisterReply.progress:type_name -> pullonce.transfer.Progress
 	3,  // 5: pullonce.transfer.Haves.node:type_name -> pullonce.transfer.Node
 	2,  // 6: pullonce.transfer.Haves.header:type_name -> pullonce.transfer.ListHeader
 	0,  // 7: pullonce.transfer.RangeRequest.mode:type_name -> pullonce.transfer.RangeRequest.Mode
 	1,  // 8: pullonce.transfer.PieceReply.status:type_name -> pullonce.transfer.PieceReply.Status
-	15, // 9: pullonce.transfer.PieceReply.error:type_name -> pullonce.peers.Error
+	17, // 9: pullonce.transfer.PieceReply.error:type_name -> pullonce.peers.Error
 	6,  // 10: pullonce.transfer.PieceReply.progress:type_name -> pullonce.transfer.Progress
 	4,  // 11: pullonce.transfer.Transfer.Register:input_type -> pullonce.transfer.RegisterRequest
 	7,  // 12: pullonce.transfer.Transfer.Exchange:input_type -> pullonce.transfer.Haves
@@ -1497,14 +1621,16 @@ var file_proto_transfer_transfer_proto_depIdxs = []int32{
 	9,  // 14: pullonce.transfer.Transfer.Range:input_type -> pullonce.transfer.RangeRequest
 	11, // 15: pullonce.transfer.Transfer.Scatter:input_type -> pullonce.transfer.ScatterRequest
 	13, // 16: pullonce.transfer.Transfer.TakeOver:input_type -> pullonce.transfer.TakeOverRequest
-	5,  // 17: pullonce.transfer.Transfer.Register:output_type -> pullonce.transfer.RegisterReply
-	7,  // 18: pullonce.transfer.Transfer.Exchange:output_type -> pullonce.transfer.Haves
-	10, // 19: pullonce.transfer.Transfer.Piece:output_type -> pullonce.transfer.PieceReply
-	10, // 20: pullonce.transfer.Transfer.Range:output_type -> pullonce.transfer.PieceReply
-	12, // 21: pullonce.transfer.Transfer.Scatter:output_type -> pullonce.transfer.ScatterReply
-	14, // 22: pullonce.transfer.Transfer.TakeOver:output_type -> pullonce.transfer.TakeOverReply
-	17, // [17:23] is the sub-list for method output_type
-	11, // [11:17] is the sub-list for method input_type
+	15, // 17: pullonce.transfer.Transfer.Probe:input_type -> pullonce.transfer.ProbeRequest
+	5,  // 18: pullonce.transfer.Transfer.Register:output_type -> pullonce.transfer.RegisterReply
+	7,  // 19: pullonce.transfer.Transfer.Exchange:output_type -> pullonce.transfer.Haves
+	10, // 20: pullonce.transfer.Transfer.Piece:output_type -> pullonce.transfer.PieceReply
+	10, // 21: pullonce.transfer.Transfer.Range:output_type -> pullonce.transfer.PieceReply
+	12, // 22: pullonce.transfer.Transfer.Scatter:output_type -> pullonce.transfer.ScatterReply
+	14, // 23: pullonce.transfer.Transfer.TakeOver:output_type -> pullonce.transfer.TakeOverReply
+	16, // 24: pullonce.transfer.Transfer.Probe:output_type -> pullonce.transfer.ProbeReply
+	18, // [18:25] is the sub-list for method output_type
+	11, // [11:18] is the sub-list for method input_type
 	11, // [11:11] is the sub-list for extension type_name
 	11, // [11:11] is the sub-list for extension extendee
 	0,  // [0:11] is the sub-list for field type_name
@@ -1522,7 +1648,7 @@ func file_proto_transfer_transfer_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_proto_transfer_transfer_proto_rawDesc), len(file_proto_transfer_transfer_proto_rawDesc)),
 			NumEnums:      2,
-			NumMessages:   13,
+			NumMessages:   15,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -30,6 +30,7 @@ const (
 	Transfer_Range_FullMethodName    = "/pullonce.transfer.Transfer/Range"
 	Transfer_Scatter_FullMethodName  = "/pullonce.transfer.Transfer/Scatter"
 	Transfer_TakeOver_FullMethodName = "/pullonce.transfer.Transfer/TakeOver"
+	Transfer_Probe_FullMethodName    = "/pullonce.transfer.Transfer/Probe"
 )
 
 // TransferClient is the client API for Transfer service.
@@ -52,6 +53,8 @@ type TransferClient interface {
 	// TakeOver announces that the sender is taking over the upstream download. The receiver stops its own download and
 	// redirects the nodes that have registered with it.
 	TakeOver(ctx context.Context, in *TakeOverRequest, opts ...grpc.CallOption) (*TakeOverReply, error)
+	// Probe transfers padding, so that the sender can compare the speed of its link with that of its peers' links.
+	Probe(ctx context.Context, in *ProbeRequest, opts ...grpc.CallOption) (*ProbeReply, error)
 }
 
 type transferClient struct {
@@ -128,6 +131,16 @@ func (c *transferClient) TakeOver(ctx context.Context, in *TakeOverRequest, opts
 	return out, nil
 }
 
+func (c *transferClient) Probe(ctx context.Context, in *ProbeRequest, opts ...grpc.CallOption) (*ProbeReply, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ProbeReply)
+	err := c.cc.Invoke(ctx, Transfer_Probe_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 // TransferServer is the server API for Transfer service.
 // All implementations must embed UnimplementedTransferServer
 // for forward compatibility.
@@ -148,6 +161,8 @@ type TransferServer interface {
 	// TakeOver announces that the sender is taking over the upstream download. The receiver stops its own download and
 	// redirects the nodes that have registered with it.
 	TakeOver(context.Context, *TakeOverRequest) (*TakeOverReply, error)
+	// Probe transfers padding, so that the sender can compare the speed of its link with that of its peers' links.
+	Probe(context.Context, *ProbeRequest) (*ProbeReply, error)
 	mustEmbedUnimplementedTransferServer()
 }
 
@@ -175,6 +190,9 @@ func (UnimplementedTransferServer) Scatter(context.Context, *ScatterRequest) (*S
 }
 func (UnimplementedTransferServer) TakeOver(context.Context, *TakeOverRequest) (*TakeOverReply, error) {
 	return nil, status.Error(codes.Unimplemented, "method TakeOver not implemented")
+}
+func (UnimplementedTransferServer) Probe(context.Context, *ProbeRequest) (*ProbeReply, error) {
+	return nil, status.Error(codes.Unimplemented, "method Probe not implemented")
 }
 func (UnimplementedTransferServer) mustEmbedUnimplementedTransferServer() {}
 func (UnimplementedTransferServer) testEmbeddedByValue()                  {}
@@ -283,6 +301,24 @@ func _Transfer_TakeOver_Handler(srv interface{}, ctx context.Context, dec func(i
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Transfer_Probe_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ProbeRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(TransferServer).Probe(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Transfer_Probe_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(TransferServer).Probe(ctx, req.(*ProbeRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 // Transfer_ServiceDesc is the grpc.ServiceDesc for Transfer service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -305,6 +341,10 @@ var Transfer_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "TakeOver",
 			Handler:    _Transfer_TakeOver_Handler,
+		},
+		{
+			MethodName: "Probe",
+			Handler:    _Transfer_Probe_Handler,
 		},
 	},
 	Streams: []grpc.StreamDesc{

@@ -59,6 +59,7 @@ var rules = map[string]Rule{
 	"/pullonce.transfer.Transfer/Range":    anyToAny,
 	"/pullonce.transfer.Transfer/Scatter":  anyToAny,
 	"/pullonce.transfer.Transfer/TakeOver": anyToAny,
+	"/pullonce.transfer.Transfer/Probe":    anyToAny,
 
 	"/pullonce.catalog.Catalog/Hello":         anyToServer,
 	"/pullonce.catalog.Catalog/Query":         anyToServer,

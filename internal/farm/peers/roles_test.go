@@ -48,6 +48,7 @@ var (
 		"Peers/Ping", "Peers/PingBack", "Peers/Status", "Peers/Pulls", "Peers/Forward", "Hosts/ListMissing",
 		"Trust/Sync", "Tracker/Locate", "Tracker/Announce", "Tracker/MayDrop", "Tracker/Manifest",
 		"Tracker/Document", "Transfer/Register", "Transfer/Exchange", "Transfer/Piece", "Transfer/Range",
+		"Transfer/Probe",
 		"Transfer/Scatter", "Transfer/TakeOver", "Catalog/Hello", "Catalog/Query", "Catalog/Grant", "Relay/Pass",
 		"Unpack/Find", "Rollout/Progress", "Rollout/ListStored", "Rollout/Watch", "Rollout/ListTagged",
 		"Rollout/LastKnown", "Rollout/ListHosted", "Rollout/Slot", "Rollout/Running", "Replicas/ConfirmLoss",
@@ -56,6 +57,7 @@ var (
 		"Peers/Ping", "Peers/PingBack", "Peers/Status", "Peers/Pulls", "Peers/PrivatePulls", "Peers/Forward",
 		"Drain/Change", "Trust/Sync", "Tracker/Locate", "Tracker/Announce", "Tracker/MayDrop", "Tracker/Manifest",
 		"Transfer/Register", "Transfer/Exchange", "Transfer/Piece", "Transfer/Range", "Transfer/Scatter",
+		"Transfer/Probe",
 		"Transfer/TakeOver", "Rollout/Check", "Rollout/Progress", "Rollout/Sync", "Rollout/RemoveCached",
 		"Rollout/ListStored", "Rollout/Watch",
 	}

@@ -1,0 +1,186 @@
+package transfer
+
+import (
+	"context"
+	"errors"
+	"log/slog"
+	"math/rand/v2"
+	"slices"
+	"sync/atomic"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+	"golang.org/x/sync/singleflight"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	"github.com/pullonce/pullonce/internal/farm/member"
+	"github.com/pullonce/pullonce/internal/farm/peers"
+	"github.com/pullonce/pullonce/internal/farm/timing"
+	transferpb "github.com/pullonce/pullonce/proto/transfer"
+)
+
+// Every byte of a new blob passes twice through the link of the node that downloads it. Before a large download, a node
+// therefore checks that its link is not much slower than its peers' links, and otherwise leaves the download to its
+// successor. Unlike a trial, this check sends nothing over the internet (ADR 56).
+
+const (
+	// minCheckedBlob is the size in bytes from which a download is worth a link check.
+	minCheckedBlob = 1 << 20
+	// probeBytes is how much data a probe sends in each direction.
+	probeBytes = 256 << 10
+	// minSlowProbe is the time within which a probe counts as fast without a comparison. maxProbe limits the wait.
+	minSlowProbe, maxProbe = 30 * time.Millisecond, 200 * time.Millisecond
+	// slowLinkFactor is how many times faster the link between two peers must be for this node's link to count as slow.
+	slowLinkFactor = 5
+	// undecidedLinkTTL replaces timing.HintTTL if a probe took long but the link did not prove to be slow. It limits the
+	// cost of checks if all links are slow.
+	undecidedLinkTTL = time.Minute
+)
+
+var errSlowLink = errors.New("this node's link is much slower than its peers' links")
+
+// A linkCheck holds the result of the latest check of this node's link.
+type linkCheck struct {
+	running singleflight.Group
+	last    atomic.Pointer[linkResult]
+}
+
+type linkResult struct {
+	isSlow  bool
+	expires time.Time
+}
+
+// wasSlow reports whether a recent check has found the link slow. It does not block.
+func (c *linkCheck) wasSlow() bool {
+	last := c.last.Load()
+	return last != nil && last.isSlow && time.Now().Before(last.expires)
+}
+
+// hasSlowLink reports whether this node's link is much slower than the links of other nodes in its zone. Unless it has a
+// recent result, it blocks for a few milliseconds on a fast link, and for less than a second otherwise.
+func (r *resources) hasSlowLink(ctx context.Context) bool {
+	_, _, _ = r.ownLink.running.Do("", func() (any, error) {
+		if last := r.ownLink.last.Load(); last == nil || time.Now().After(last.expires) {
+			r.ownLink.last.Store(new(r.checkLink(context.WithoutCancel(ctx))))
+		}
+		return nil, nil
+	})
+	return r.ownLink.wasSlow()
+}
+
+// checkLink probes the link to one peer. If that is slow, it asks a second peer to probe the first, which is slow too
+// if the cause is that peer or affects all hosts. Otherwise, a probe of the second peer confirms the result.
+func (r *resources) checkLink(ctx context.Context) linkResult {
+	witnesses := r.linkWitnesses()
+	if len(witnesses) < 2 {
+		return linkResult{}
+	}
+
+	own := r.timeOwnLink(ctx, witnesses[0])
+	if own < minSlowProbe {
+		return linkResult{expires: time.Now().Add(timing.HintTTL)}
+	}
+
+	others := r.askToProbe(ctx, witnesses[1], witnesses[0])
+	isSlow := func(own time.Duration) bool {
+		return others > 0 && own >= max(minSlowProbe, slowLinkFactor*others) && !r.peers.IsCPUStarved()
+	}
+	if !isSlow(own) || !isSlow(r.timeOwnLink(ctx, witnesses[1])) {
+		return linkResult{expires: time.Now().Add(undecidedLinkTTL)}
+	}
+
+	r.log.Warn("leaving downloads to other nodes, because this host's network link is slow",
+		slog.Duration("probe", own), slog.Duration("peers_probe", others))
+	return linkResult{isSlow: true, expires: time.Now().Add(timing.HintTTL)}
+}
+
+// timeOwnLink returns how long this node's link takes for probeBytes, up to maxProbe. Other transfers may share the
+// link, so their bytes count too. A failure, for example at an older peer, is fast and therefore no evidence.
+func (r *resources) timeOwnLink(ctx context.Context, to member.Member) time.Duration {
+	ctx, cancel := context.WithTimeout(ctx, maxProbe)
+	defer cancel()
+
+	start := time.Now()
+	before := r.linkBytes()
+	_ = r.probe(ctx, to)
+	return time.Since(start) * probeBytes / time.Duration(max(probeBytes, r.linkBytes()-before))
+}
+
+// linkBytes returns the total number of bytes that this node has transferred, as far as it knows.
+func (r *resources) linkBytes() int64 {
+	return r.peers.Received() + r.traffic.UpstreamBytes.Load() + r.traffic.SentBytes.Load()
+}
+
+// linkWitnesses returns the responsive peers in this node's zone, in random order. Those that are connected come first.
+func (r *resources) linkWitnesses() []member.Member {
+	var connected, others []member.Member
+	for _, id := range r.usableInZone(slices.Collect(r.members.View().IDs()), "") {
+		switch m, _ := r.members.Lookup(id); {
+		case r.peers.StatusOf(id) != peers.Responsive:
+		case r.peers.Connected(m.PeerAddr):
+			connected = append(connected, m)
+		default:
+			others = append(others, m)
+		}
+	}
+
+	for _, group := range [][]member.Member{connected, others} {
+		rand.Shuffle(len(group), func(i, j int) { group[i], group[j] = group[j], group[i] })
+	}
+	return append(connected, others...)
+}
+
+func (r *resources) sendProbe(
+	ctx context.Context, to member.Member, q *transferpb.ProbeRequest,
+) (*transferpb.ProbeReply, error) {
+	conn, err := r.conn(to)
+	if err != nil {
+		return nil, err
+	}
+	return transferpb.NewTransferClient(conn).Probe(ctx, q)
+}
+
+// probe sends probeBytes to a peer, and concurrently receives the same amount.
+func (r *resources) probe(ctx context.Context, to member.Member) error {
+	var both errgroup.Group
+	for _, q := range []*transferpb.ProbeRequest{{WantsPadding: true}, {Padding: make([]byte, probeBytes)}} {
+		both.Go(func() error {
+			_, err := r.sendProbe(ctx, to, q)
+			return err
+		})
+	}
+	return both.Wait()
+}
+
+// askToProbe returns how long a probe takes between two peers, or 0 if it fails.
+func (r *resources) askToProbe(ctx context.Context, from, to member.Member) time.Duration {
+	ctx, cancel := context.WithTimeout(ctx, 2*maxProbe)
+	defer cancel()
+	reply, _ := r.sendProbe(ctx, from, &transferpb.ProbeRequest{Target: to.ID})
+	return time.Duration(reply.GetDurationNs())
+}
+
+// Probe handles a peer's link check. It exchanges padding with that peer, or with the member that the peer specifies.
+func (mgr *Manager) Probe(ctx context.Context, q *transferpb.ProbeRequest) (*transferpb.ProbeReply, error) {
+	if q.GetWantsPadding() {
+		return &transferpb.ProbeReply{Padding: make([]byte, probeBytes)}, nil
+	}
+	if q.GetTarget() == "" {
+		return &transferpb.ProbeReply{}, nil
+	}
+
+	target, ok := mgr.members.Lookup(q.GetTarget())
+	if !ok {
+		return nil, status.Error(codes.NotFound, "no such member")
+	}
+	ctx, cancel := context.WithTimeout(ctx, maxProbe)
+	defer cancel()
+
+	_, err := mgr.sendProbe(ctx, target, &transferpb.ProbeRequest{}) // connect first, so that this time does not count
+	start := time.Now()
+	if err != nil || mgr.probe(ctx, target) != nil {
+		return nil, status.Error(codes.Unavailable, "the target did not respond")
+	}
+	return &transferpb.ProbeReply{DurationNs: int64(time.Since(start))}, nil
+}
