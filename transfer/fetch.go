@@ -227,14 +227,14 @@ func (s *blobSwarm) fetchLocally(ctx context.Context, a search.Attempt) error {
 // shouldLeaveDownload reports whether another node should download the blob, because this node's link is slow. It
 // returns true at most once, so that this node still downloads the blob if no other node can.
 func (s *blobSwarm) shouldLeaveDownload(ctx context.Context, a search.Attempt) bool {
-	isLarge := s.demand.ManifestSize() >= minCheckedBlob
 	hasChoice := a.Cause == nil && !s.demand.IsHosted() && s.rootPath.parent() == ""
-	if !isLarge || !hasChoice || s.isTooSlow.Load() || !s.hasSlowLink(ctx) {
+	if !hasChoice || s.isTooSlow.Load() {
 		return false
 	}
 
-	s.isTooSlow.Store(true)
-	return true
+	isSlow := s.ownLink.wasSlow() || s.demand.ManifestSize() >= minCheckedBlob && s.hasSlowLink(ctx)
+	s.isTooSlow.Store(isSlow)
+	return isSlow
 }
 
 // readUpstream downloads the pieces that no peer can supply, then releases claim. It returns a MovedError if another

@@ -6,6 +6,7 @@ import (
 	"log/slog"
 	"math/rand/v2"
 	"slices"
+	"sync"
 	"sync/atomic"
 	"time"
 
@@ -17,6 +18,7 @@ import (
 	"github.com/pullonce/pullonce/internal/farm/member"
 	"github.com/pullonce/pullonce/internal/farm/peers"
 	"github.com/pullonce/pullonce/internal/farm/timing"
+	"github.com/pullonce/pullonce/internal/support/sleep"
 	transferpb "github.com/pullonce/pullonce/proto/transfer"
 )
 
@@ -26,7 +28,7 @@ import (
 
 const (
 	// minCheckedBlob is the size in bytes from which a download is worth a link check.
-	minCheckedBlob = 1 << 20
+	minCheckedBlob = probeBytes
 	// probeBytes is how much data a probe sends in each direction.
 	probeBytes = 256 << 10
 	// minSlowProbe is the time within which a probe counts as fast without a comparison. maxProbe limits the wait.
@@ -58,7 +60,7 @@ func (c *linkCheck) wasSlow() bool {
 }
 
 // hasSlowLink reports whether this node's link is much slower than the links of other nodes in its zone. Unless it has a
-// recent result, it blocks for a few milliseconds on a fast link, and for less than a second otherwise.
+// recent result, it blocks for a few milliseconds on a fast link, and for up to a second otherwise.
 func (r *resources) hasSlowLink(ctx context.Context) bool {
 	_, _, _ = r.ownLink.running.Do("", func() (any, error) {
 		if last := r.ownLink.last.Load(); last == nil || time.Now().After(last.expires) {
@@ -77,12 +79,24 @@ func (r *resources) checkLink(ctx context.Context) linkResult {
 		return linkResult{}
 	}
 
+	var asking sync.WaitGroup
+	defer asking.Wait()
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+
+	var others time.Duration
+	asking.Go(func() { // ask early, because transfers soon fill the queue of a slow link
+		if sleep.For(ctx, minSlowProbe) == nil {
+			others = r.askToProbe(ctx, witnesses[1], witnesses[0])
+		}
+	})
+
 	own := r.timeOwnLink(ctx, witnesses[0])
 	if own < minSlowProbe {
 		return linkResult{expires: time.Now().Add(timing.HintTTL)}
 	}
 
-	others := r.askToProbe(ctx, witnesses[1], witnesses[0])
+	asking.Wait()
 	isSlow := func(own time.Duration) bool {
 		return others > 0 && own >= max(minSlowProbe, slowLinkFactor*others) && !r.peers.IsCPUStarved()
 	}
@@ -95,21 +109,11 @@ func (r *resources) checkLink(ctx context.Context) linkResult {
 	return linkResult{isSlow: true, expires: time.Now().Add(timing.HintTTL)}
 }
 
-// timeOwnLink returns how long this node's link takes for probeBytes, up to maxProbe. Other transfers may share the
-// link, so their bytes count too. A failure, for example at an older peer, is fast and therefore no evidence.
+// timeOwnLink is like probe, but ignores errors. A failure, for example at an older peer, is fast and therefore no
+// evidence.
 func (r *resources) timeOwnLink(ctx context.Context, to member.Member) time.Duration {
-	ctx, cancel := context.WithTimeout(ctx, maxProbe)
-	defer cancel()
-
-	start := time.Now()
-	before := r.linkBytes()
-	_ = r.probe(ctx, to)
-	return time.Since(start) * probeBytes / time.Duration(max(probeBytes, r.linkBytes()-before))
-}
-
-// linkBytes returns the total number of bytes that this node has transferred, as far as it knows.
-func (r *resources) linkBytes() int64 {
-	return r.peers.Received() + r.traffic.UpstreamBytes.Load() + r.traffic.SentBytes.Load()
+	took, _ := r.probe(ctx, to)
+	return took
 }
 
 // linkWitnesses returns the responsive peers in this node's zone, in random order. Those that are connected come first.
@@ -141,21 +145,34 @@ func (r *resources) sendProbe(
 	return transferpb.NewTransferClient(conn).Probe(ctx, q)
 }
 
-// probe sends probeBytes to a peer, and concurrently receives the same amount.
-func (r *resources) probe(ctx context.Context, to member.Member) error {
+// probe concurrently sends probeBytes to a peer and receives the same amount. It returns the time that the slower
+// direction takes, up to maxProbe. Other transfers may share the link, so their bytes count too.
+func (r *resources) probe(ctx context.Context, to member.Member) (time.Duration, error) {
+	ctx, cancel := context.WithTimeout(ctx, maxProbe)
+	defer cancel()
+
 	var both errgroup.Group
-	for _, q := range []*transferpb.ProbeRequest{{WantsPadding: true}, {Padding: make([]byte, probeBytes)}} {
+	measure := func(took *time.Duration, q *transferpb.ProbeRequest, totalBytes func() int64) {
 		both.Go(func() error {
+			start, before := time.Now(), totalBytes()
 			_, err := r.sendProbe(ctx, to, q)
+			*took = time.Since(start) * probeBytes / time.Duration(max(probeBytes, totalBytes()-before))
 			return err
 		})
 	}
-	return both.Wait()
+
+	var up, down time.Duration
+	measure(&up, &transferpb.ProbeRequest{Padding: make([]byte, probeBytes)}, r.traffic.SentBytes.Load)
+	measure(&down, &transferpb.ProbeRequest{WantsPadding: true}, func() int64 {
+		return r.peers.Received() + r.traffic.UpstreamBytes.Load()
+	})
+	err := both.Wait()
+	return max(up, down), err
 }
 
 // askToProbe returns how long a probe takes between two peers, or 0 if it fails.
 func (r *resources) askToProbe(ctx context.Context, from, to member.Member) time.Duration {
-	ctx, cancel := context.WithTimeout(ctx, 2*maxProbe)
+	ctx, cancel := context.WithTimeout(ctx, 3*maxProbe)
 	defer cancel()
 	reply, _ := r.sendProbe(ctx, from, &transferpb.ProbeRequest{Target: to.ID})
 	return time.Duration(reply.GetDurationNs())
@@ -174,13 +191,14 @@ func (mgr *Manager) Probe(ctx context.Context, q *transferpb.ProbeRequest) (*tra
 	if !ok {
 		return nil, status.Error(codes.NotFound, "no such member")
 	}
-	ctx, cancel := context.WithTimeout(ctx, maxProbe)
-	defer cancel()
 
+	var took time.Duration
 	_, err := mgr.sendProbe(ctx, target, &transferpb.ProbeRequest{}) // connect first, so that this time does not count
-	start := time.Now()
-	if err != nil || mgr.probe(ctx, target) != nil {
+	if err == nil {
+		took, err = mgr.probe(ctx, target)
+	}
+	if err != nil {
 		return nil, status.Error(codes.Unavailable, "the target did not respond")
 	}
-	return &transferpb.ProbeReply{DurationNs: int64(time.Since(start))}, nil
+	return &transferpb.ProbeReply{DurationNs: int64(took)}, nil
 }
