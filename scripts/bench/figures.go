@@ -86,6 +86,13 @@ func figures() []figure {
 			measure: measureOwnerDies,
 		},
 		{
+			name:    "sick-owner",
+			about:   "the owner of a layer has a slow link, or hangs, while other hosts pull it",
+			runTime: 60 * time.Second,
+			missing: needRoot(),
+			measure: measureSickOwner,
+		},
+		{
 			name:    "busy-hosts",
 			about:   "32 nodes pull a cold image with very little CPU",
 			runTime: 75 * time.Second,
@@ -168,6 +175,13 @@ func figures() []figure {
 			runTime:    2 * time.Minute,
 			onlyByName: true,
 			measure:    measureScale,
+		},
+		{
+			name:       sickFigure,
+			about:      "pulls beside slow, hung and flapping hosts in virtual time; runs only if selected",
+			runTime:    5 * time.Minute,
+			onlyByName: true,
+			measure:    measureSickHosts,
 		},
 	}
 }

@@ -114,11 +114,16 @@ func (s *site) pullAlone(ctx context.Context, i int) (hostPull, error) {
 	return hostPull{pull.seconds, missing, after - before}, nil
 }
 
-func (s *site) pullFrom(ctx context.Context, url string, hosts ...*netfarm.Host) (rollout, error) {
-	var clients []*client
+// clientsOn returns a client on each host for the registry at url.
+func clientsOn(url string, hosts ...*netfarm.Host) (clients []*client) {
 	for _, h := range hosts {
 		clients = append(clients, &client{base: url, http: h.Client(), verify: true})
 	}
+	return clients
+}
+
+func (s *site) pullFrom(ctx context.Context, url string, hosts ...*netfarm.Host) (rollout, error) {
+	clients := clientsOn(url, hosts...)
 	touchMemory(2 * int64(len(hosts)) * s.image.UniqueBytes())
 	s.hub.Reset()
 	seconds, errs := pullConcurrently(ctx, clients)

@@ -62,19 +62,14 @@ func (b *bench) scaleCases() (cases []scale.Case) {
 // measureScale runs each case in a new process, so that a large farm's memory is released before the next case starts.
 func measureScale(ctx context.Context, b *bench, r *result) error {
 	cases := b.scaleCases()
-	if cases == nil {
-		return fmt.Errorf("-against is not supported, because the nodes are compiled into %s", scalePackage)
-	}
-
-	program := filepath.Join(b.workDir, "scale.test")
-	build := exec.CommandContext(ctx, "go", "test", "-vet=off", "-ldflags=-w", "-c", "-o", program, scalePackage)
-	if out, err := build.CombinedOutput(); err != nil {
-		return fmt.Errorf("build %s: %w\n%s", scalePackage, err, out)
+	program, err := b.buildScale(ctx, cases != nil)
+	if err != nil {
+		return err
 	}
 
 	for _, c := range cases {
-		measured, err := b.runScaleCase(ctx, program, c)
-		if err != nil {
+		var measured scale.Result
+		if err := b.runScaleCase(ctx, program, "-case", scaleLabel(c), c, &measured); err != nil {
 			return fmt.Errorf("%s: %w", scaleLabel(c), err)
 		}
 		recordScale(r, c, measured)
@@ -82,46 +77,60 @@ func measureScale(ctx context.Context, b *bench, r *result) error {
 	return nil
 }
 
-// runScaleCase runs the test binary of package scale. It kills the process as soon as it has printed its result,
-// because stopping a large farm gracefully takes minutes.
-func (b *bench) runScaleCase(ctx context.Context, program string, c scale.Case) (measured scale.Result, err error) {
+// buildScale builds the test binary of package scale, and returns its path. isCurrent is false for a run with -against.
+func (b *bench) buildScale(ctx context.Context, isCurrent bool) (string, error) {
+	if !isCurrent {
+		return "", fmt.Errorf("-against is not supported, because the nodes are compiled into %s", scalePackage)
+	}
+
+	program := filepath.Join(b.workDir, "scale.test")
+	build := exec.CommandContext(ctx, "go", "test", "-vet=off", "-ldflags=-w", "-c", "-o", program, scalePackage)
+	if out, err := build.CombinedOutput(); err != nil {
+		return "", fmt.Errorf("build %s: %w\n%s", scalePackage, err, out)
+	}
+	return program, nil
+}
+
+// runScaleCase passes the case c to the test binary of package scale in the given flag, and decodes its result into
+// measured. It then kills the process, because stopping a large farm gracefully takes minutes.
+func (b *bench) runScaleCase(ctx context.Context, program, flag, label string, c, measured any) error {
 	encoded, err := json.Marshal(c)
 	if err != nil {
-		return measured, err
+		return err
 	}
 	dir, err := os.MkdirTemp(b.workDir, "")
 	if err != nil {
-		return measured, err
+		return err
 	}
 	defer func() { _ = b.remove(dir) }()
 
-	cmd := exec.CommandContext(ctx, program, "-case", string(encoded))
+	cmd := exec.CommandContext(ctx, program, flag, string(encoded))
 	cmd.Env = append(os.Environ(), "TMPDIR="+dir, fmt.Sprint("GOMEMLIMIT=", scaleMemory))
 	cmd.Stderr = b.log
 	stdout, err := cmd.StdoutPipe()
 	if err != nil {
-		return measured, err
+		return err
 	}
 	start := time.Now()
 	if err := cmd.Start(); err != nil {
-		return measured, err
+		return err
 	}
 
 	output := bufio.NewReader(stdout)
 	line, _ := output.ReadBytes('\n')
-	if json.Unmarshal(line, &measured) != nil {
+	if json.Unmarshal(line, measured) != nil {
 		rest, _ := io.ReadAll(output)
 		_ = cmd.Wait() // the error includes the exit status
-		return measured, fmt.Errorf("no result (%v)\n%s%s", cmd.ProcessState, line, rest)
+		return fmt.Errorf("no result (%v)\n%s%s", cmd.ProcessState, line, rest)
 	}
 
 	_ = cmd.Process.Kill()
 	_ = cmd.Wait() // reports the kill
 	if usage, ok := cmd.ProcessState.SysUsage().(*syscall.Rusage); ok {
-		b.logf("  %s: took %v and %s of memory", scaleLabel(c), time.Since(start).Round(time.Second),
+		b.logf("  %s: took %v and %s of memory", label, time.Since(start).Round(time.Second),
 			humanize.IBytes(uint64(usage.Maxrss)<<10))
 	}
-	return measured, nil
+	return nil
 }
 
 // scaleLabel returns the first three cells of a case's table row, joined by scaleSeparator.

@@ -22,9 +22,10 @@ func sections() []section {
 		{"Compared with a central cache", []string{"central"}},
 		{"Distant registry", []string{distantFigure}},
 		{"Pulling and starting a large image", []string{"docker-pull", "first-run"}},
-		{"Failures and overload", []string{"owner-dies", "busy-hosts", "disks-stall"}},
+		{"Failures and overload", []string{"owner-dies", "sick-owner", "busy-hosts", "disks-stall"}},
 		{"Scaling with farm size", []string{scaleFigure}},
 		{"Waves and power loss in large farms", []string{wavesFigure, powerFigure}},
+		{"Sick hosts in simulated farms", []string{sickFigure}},
 		{"Hosted images", []string{"pushes", "many-images"}},
 		{"Resource usage", []string{"cpu", "warm-read", "idle", "many-blobs", "puppets"}},
 	}

@@ -30,7 +30,7 @@ const (
 // TestMeasureSick measures the case in the -sick flag, and prints its scale.SickResult as one line of JSON.
 func TestMeasureSick(t *testing.T) {
 	if *sickJSON == "" {
-		t.Skip("run by make bench ONLY=sick-hosts")
+		t.Skip("run by make bench ONLY=scale-sick")
 	}
 	var c scale.SickCase
 	testfarm.NoError(t, json.Unmarshal([]byte(*sickJSON), &c))
