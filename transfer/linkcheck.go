@@ -31,10 +31,12 @@ const (
 	minCheckedBlob = probeBytes
 	// probeBytes is how much data a probe sends in each direction.
 	probeBytes = 256 << 10
+	// maxProbeRounds limits how often a probe sends that amount.
+	maxProbeRounds = 3
 	// minSlowProbe is the time within which a probe counts as fast without a comparison. maxProbe limits the wait.
 	minSlowProbe, maxProbe = 30 * time.Millisecond, 200 * time.Millisecond
 	// slowLinkFactor is how many times faster the link between two peers must be for this node's link to count as slow.
-	slowLinkFactor = 5
+	slowLinkFactor = 3
 	// undecidedLinkTTL replaces timing.HintTTL if a probe took long but the link did not prove to be slow. It limits the
 	// cost of checks if all links are slow.
 	undecidedLinkTTL = time.Minute
@@ -91,16 +93,16 @@ func (r *resources) checkLink(ctx context.Context) linkResult {
 		}
 	})
 
-	own := r.timeOwnLink(ctx, witnesses[0])
-	if own < minSlowProbe {
+	if r.timeOwnLink(ctx, witnesses[0]) < minSlowProbe {
 		return linkResult{expires: time.Now().Add(timing.HintTTL)}
 	}
 
 	asking.Wait()
-	isSlow := func(own time.Duration) bool {
-		return others > 0 && own >= max(minSlowProbe, slowLinkFactor*others) && !r.peers.IsCPUStarved()
+	var own time.Duration
+	if others > 0 && slowLinkFactor*others < maxProbe {
+		own = r.timeOwnLink(ctx, witnesses[1])
 	}
-	if !isSlow(own) || !isSlow(r.timeOwnLink(ctx, witnesses[1])) {
+	if own < max(minSlowProbe, slowLinkFactor*others) || r.peers.IsCPUStarved() {
 		return linkResult{expires: time.Now().Add(undecidedLinkTTL)}
 	}
 
@@ -145,9 +147,21 @@ func (r *resources) sendProbe(
 	return transferpb.NewTransferClient(conn).Probe(ctx, q)
 }
 
-// probe concurrently sends probeBytes to a peer and receives the same amount. It returns the time that the slower
+// probe returns how long the link to a peer takes for probeBytes. It repeats a fast measurement, because a rate limit
+// usually lets a short burst through.
+func (r *resources) probe(ctx context.Context, to member.Member) (took time.Duration, err error) {
+	start := time.Now()
+	for range maxProbeRounds {
+		if took, err = r.probeOnce(ctx, to); err != nil || time.Since(start) >= minSlowProbe {
+			break
+		}
+	}
+	return took, err
+}
+
+// probeOnce concurrently sends probeBytes to a peer and receives the same amount. It returns the time that the slower
 // direction takes, up to maxProbe. Other transfers may share the link, so their bytes count too.
-func (r *resources) probe(ctx context.Context, to member.Member) (time.Duration, error) {
+func (r *resources) probeOnce(ctx context.Context, to member.Member) (time.Duration, error) {
 	ctx, cancel := context.WithTimeout(ctx, maxProbe)
 	defer cancel()
 
