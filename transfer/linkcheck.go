@@ -31,8 +31,6 @@ const (
 	minCheckedBlob = probeBytes
 	// probeBytes is how much data a probe sends in each direction.
 	probeBytes = 256 << 10
-	// maxProbeRounds limits how often a probe sends that amount.
-	maxProbeRounds = 3
 	// minSlowProbe is the time within which a probe counts as fast without a comparison. maxProbe limits the wait.
 	minSlowProbe, maxProbe = 30 * time.Millisecond, 200 * time.Millisecond
 	// slowLinkFactor is how many times faster the link between two peers must be for this node's link to count as slow.
@@ -93,16 +91,18 @@ func (r *resources) checkLink(ctx context.Context) linkResult {
 		}
 	})
 
-	if r.timeOwnLink(ctx, witnesses[0]) < minSlowProbe {
+	own := r.timeOwnLink(ctx, witnesses[0])
+	if own < minSlowProbe {
 		return linkResult{expires: time.Now().Add(timing.HintTTL)}
 	}
 
 	asking.Wait()
-	var own time.Duration
+	var again time.Duration
 	if others > 0 && slowLinkFactor*others < maxProbe {
-		own = r.timeOwnLink(ctx, witnesses[1])
+		again = r.timeOwnLink(ctx, witnesses[1])
 	}
-	if own < max(minSlowProbe, slowLinkFactor*others) || r.peers.IsCPUStarved() {
+	own = max(own, again) // the first probe may have been shortened by a burst, or the second by other transfers
+	if again < minSlowProbe || own < slowLinkFactor*others || r.peers.IsCPUStarved() {
 		return linkResult{expires: time.Now().Add(undecidedLinkTTL)}
 	}
 
@@ -149,14 +149,11 @@ func (r *resources) sendProbe(
 
 // probe returns how long the link to a peer takes for probeBytes. It repeats a fast measurement, because a rate limit
 // usually lets a short burst through.
-func (r *resources) probe(ctx context.Context, to member.Member) (took time.Duration, err error) {
-	start := time.Now()
-	for range maxProbeRounds {
-		if took, err = r.probeOnce(ctx, to); err != nil || time.Since(start) >= minSlowProbe {
-			break
-		}
+func (r *resources) probe(ctx context.Context, to member.Member) (time.Duration, error) {
+	if took, err := r.probeOnce(ctx, to); err != nil || took >= minSlowProbe {
+		return took, err
 	}
-	return took, err
+	return r.probeOnce(ctx, to)
 }
 
 // probeOnce concurrently sends probeBytes to a peer and receives the same amount. It returns the time that the slower
