@@ -151,6 +151,7 @@ func (s *blobSwarm) fetchFrom(ctx context.Context, m member.Member, without []st
 		stored:    s.stored,
 		opened:    s.registered,
 		limited:   s.rateLimited.Load(),
+		handsOver: s.isTooSlow.Load(),
 	}
 	err := call.register(ctx, without, token)
 	if s.local.isWhole() {

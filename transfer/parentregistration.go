@@ -30,6 +30,8 @@ type parentRegistration struct {
 	stored   <-chan struct{} // closed once the store has accepted or rejected the blob
 	opened   chan<- bool     // receives the result of isCrossZone when the stream opens
 	limited  bool            // this node's own download has failed with status 429
+	// handsOver is true until this node has redirected its children to the parent, because its link is slow.
+	handsOver bool
 
 	link   *parent
 	stream transferpb.Transfer_RegisterClient
@@ -189,6 +191,10 @@ func (c *parentRegistration) handle(ctx context.Context, r *transferpb.RegisterR
 	case c.local.isWhole():
 		return nil
 	case r.GetProgress() != nil:
+		if c.handsOver { // the first heartbeat shows that the parent has accepted the registration
+			c.handsOver = false
+			c.rootPath.handOver(c.parent.ID)
+		}
 		return c.recordHeartbeat(r)
 	case r.GetIsInline():
 		return c.receiveInline(ctx, r.GetInline())

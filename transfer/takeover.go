@@ -155,7 +155,7 @@ func (mgr *Manager) TakeOver(ctx context.Context, q *transferpb.TakeOverRequest)
 		if reader != nil {
 			reader.stop(&search.MovedError{Node: q.GetNode()})
 		}
-		if reader != nil || q.GetOutrun() || s.isTooSlow.Load() {
+		if reader != nil || q.GetOutrun() {
 			s.rootPath.handOver(q.GetNode())
 		}
 	}
