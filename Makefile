@@ -188,7 +188,7 @@ race-all: ## test all packages under the race detector, including the farm tests
 
 # The scale benchmarks run only if ONLY selects them. ONLY=scale needs up to an hour and 20 GiB for each run.
 .PHONY: bench
-bench: ## run the docs/performance.md benchmarks (about 55 minutes); most need root; RUNS=3 ONLY=names JSON=file
+bench: ## run the docs/performance.md benchmarks (about 75 minutes); most need root; RUNS=3 ONLY=names JSON=file
 	@mkdir -p .cache/bench
 	$(GO) run ./scripts/bench -runs $(or $(RUNS),3) -only '$(ONLY)' \
 		-json $(or $(JSON),.cache/bench/$(shell date -u +%Y%m%d-%H%M%S).jsonl)

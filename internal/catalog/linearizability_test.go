@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"math/rand/v2"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -158,6 +159,14 @@ func readRegister(c *Catalog, key string, stale bool) (registerOutput, error) {
 		value, _, err := c.SettingAt(context.Background(), key, stale)
 		return registerOutput{value: string(value)}, err
 	case "pin":
+		if key == "pin0" && !stale { // the voters can serve the plan without a leader
+			plan, err := c.Plan(context.Background(), nil)
+			var pinned oci.Digest
+			if i := slices.IndexFunc(plan.Pins, func(p Pin) bool { return p.Name == key }); i >= 0 {
+				pinned = plan.Pins[i].Digest
+			}
+			return registerOutput{value: pinned.String()}, err
+		}
 		p, _, err := c.Pin(context.Background(), key, stale)
 		return registerOutput{value: p.Digest.String()}, err
 	}

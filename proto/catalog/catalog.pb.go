@@ -11,11 +11,12 @@
 package catalogpb
 
 import (
-	protoreflect "google.golang.org/protobuf/reflect/protoreflect"
-	protoimpl "google.golang.org/protobuf/runtime/protoimpl"
 	reflect "reflect"
 	sync "sync"
 	unsafe "unsafe"
+
+	protoreflect "google.golang.org/protobuf/reflect/protoreflect"
+	protoimpl "google.golang.org/protobuf/runtime/protoimpl"
 )
 
 const (
@@ -1608,34 +1609,37 @@ func file_proto_catalog_catalog_proto_rawDescGZIP() []byte {
 	return file_proto_catalog_catalog_proto_rawDescData
 }
 
-var file_proto_catalog_catalog_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_proto_catalog_catalog_proto_msgTypes = make([]protoimpl.MessageInfo, 18)
-var file_proto_catalog_catalog_proto_goTypes = []any{
-	(Query_Kind)(0),          // 0: pullonce.catalog.Query.Kind
-	(*Preface)(nil),          // 1: pullonce.catalog.Preface
-	(*PrefaceReply)(nil),     // 2: pullonce.catalog.PrefaceReply
-	(*Server)(nil),           // 3: pullonce.catalog.Server
-	(*HelloRequest)(nil),     // 4: pullonce.catalog.HelloRequest
-	(*HelloReply)(nil),       // 5: pullonce.catalog.HelloReply
-	(*ConfirmRequest)(nil),   // 6: pullonce.catalog.ConfirmRequest
-	(*ConfirmReply)(nil),     // 7: pullonce.catalog.ConfirmReply
-	(*Redirect)(nil),         // 8: pullonce.catalog.Redirect
-	(*ApplyRequest)(nil),     // 9: pullonce.catalog.ApplyRequest
-	(*ApplyReply)(nil),       // 10: pullonce.catalog.ApplyReply
-	(*GrantRequest)(nil),     // 11: pullonce.catalog.GrantRequest
-	(*GrantReply)(nil),       // 12: pullonce.catalog.GrantReply
-	(*QueryRequest)(nil),     // 13: pullonce.catalog.QueryRequest
-	(*Query)(nil),            // 14: pullonce.catalog.Query
-	(*QueryResult)(nil),      // 15: pullonce.catalog.QueryResult
-	(*QueryReply)(nil),       // 16: pullonce.catalog.QueryReply
-	(*LastStateRequest)(nil), // 17: pullonce.catalog.LastStateRequest
-	(*LastStateReply)(nil),   // 18: pullonce.catalog.LastStateReply
-	(*Tag)(nil),              // 19: pullonce.catalog.Tag
-	(*Manifest)(nil),         // 20: pullonce.catalog.Manifest
-	(*RepoLink)(nil),         // 21: pullonce.catalog.RepoLink
-	(*Pin)(nil),              // 22: pullonce.catalog.Pin
-	(*Setting)(nil),          // 23: pullonce.catalog.Setting
-}
+var (
+	file_proto_catalog_catalog_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
+	file_proto_catalog_catalog_proto_msgTypes  = make([]protoimpl.MessageInfo, 18)
+	file_proto_catalog_catalog_proto_goTypes   = []any{
+		Query_Kind(0),            // 0: pullonce.catalog.Query.Kind
+		(*Preface)(nil),          // 1: pullonce.catalog.Preface
+		(*PrefaceReply)(nil),     // 2: pullonce.catalog.PrefaceReply
+		(*Server)(nil),           // 3: pullonce.catalog.Server
+		(*HelloRequest)(nil),     // 4: pullonce.catalog.HelloRequest
+		(*HelloReply)(nil),       // 5: pullonce.catalog.HelloReply
+		(*ConfirmRequest)(nil),   // 6: pullonce.catalog.ConfirmRequest
+		(*ConfirmReply)(nil),     // 7: pullonce.catalog.ConfirmReply
+		(*Redirect)(nil),         // 8: pullonce.catalog.Redirect
+		(*ApplyRequest)(nil),     // 9: pullonce.catalog.ApplyRequest
+		(*ApplyReply)(nil),       // 10: pullonce.catalog.ApplyReply
+		(*GrantRequest)(nil),     // 11: pullonce.catalog.GrantRequest
+		(*GrantReply)(nil),       // 12: pullonce.catalog.GrantReply
+		(*QueryRequest)(nil),     // 13: pullonce.catalog.QueryRequest
+		(*Query)(nil),            // 14: pullonce.catalog.Query
+		(*QueryResult)(nil),      // 15: pullonce.catalog.QueryResult
+		(*QueryReply)(nil),       // 16: pullonce.catalog.QueryReply
+		(*LastStateRequest)(nil), // 17: pullonce.catalog.LastStateRequest
+		(*LastStateReply)(nil),   // 18: pullonce.catalog.LastStateReply
+		(*Tag)(nil),              // 19: pullonce.catalog.Tag
+		(*Manifest)(nil),         // 20: pullonce.catalog.Manifest
+		(*RepoLink)(nil),         // 21: pullonce.catalog.RepoLink
+		(*Pin)(nil),              // 22: pullonce.catalog.Pin
+		(*Setting)(nil),          // 23: pullonce.catalog.Setting
+	}
+)
+
 var file_proto_catalog_catalog_proto_depIdxs = []int32{
 	3,  // 0: pullonce.catalog.HelloReply.servers:type_name -> pullonce.catalog.Server
 	8,  // 1: pullonce.catalog.ApplyReply.redirect:type_name -> pullonce.catalog.Redirect

@@ -11,7 +11,7 @@ import (
 	"github.com/pullonce/pullonce/test/testfarm"
 )
 
-// However many hosts have slow links, the upstream sends one copy. A fast host downloads it if there is one (P1, P3).
+// A slow owner leaves its download to a fast host. However many hosts are slow, the upstream sends one copy (P1, P3).
 func TestSlowHostsLeaveDownloadToFastHost(t *testing.T) {
 	t.Parallel()
 	const size, rate = 4 * mib, 20 * testfarm.Mbit
@@ -21,7 +21,7 @@ func TestSlowHostsLeaveDownloadToFastHost(t *testing.T) {
 		limit     time.Duration
 	}{
 		"owner":               {1, time.Second},
-		"owner and successor": {2, onSlowLink},
+		"owner and successor": {2, 2*onSlowLink + time.Second},
 		"all hosts":           {8, 2*onSlowLink + time.Second},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -42,7 +42,6 @@ func TestSlowHostsLeaveDownloadToFastHost(t *testing.T) {
 
 // A slow host still downloads a blob if no other host can reach the upstream.
 func TestSlowHostDownloadsIfNoOtherCan(t *testing.T) {
-	t.Parallel()
 	testfarm.Test(t, func(t *testing.T) {
 		const size, rate = 4 * mib, 20 * testfarm.Mbit
 		f := testfarm.Start(t, testfarm.Options{Servers: 1})

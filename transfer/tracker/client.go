@@ -145,6 +145,9 @@ func (t *Tracker) QueryServers(ctx context.Context, q Query) []Response {
 // maxHolders is how many holders are tried in each step of FetchManifest.
 const maxHolders = 3
 
+// ownerWaitShare divides the hedge delay to get the time for which FetchManifest queries only the owner.
+const ownerWaitShare = 5
+
 // FetchManifest fetches manifest d from a peer and verifies its digest. It tries the known holders first, then the
 // holders reported by the digest's owner. If allMembers is set or the owner's records are incomplete, it also searches
 // the members selected by nodesToQuery. In a large farm, that is only a subset of the members.
@@ -165,7 +168,10 @@ func (t *Tracker) FetchManifest(ctx context.Context, d oci.Digest, allMembers bo
 		return manifest, true
 	}
 
-	listed, complete := t.queryOwnerForHolders(ctx, d)
+	// The search below queries the owner again, so do not wait until the owner counts as unresponsive.
+	briefly, cancel := context.WithTimeout(ctx, t.deps.Peers.HedgeDelay()/ownerWaitShare)
+	defer cancel()
+	listed, complete := t.queryOwnerForHolders(briefly, d)
 	if trySome(listed) {
 		return manifest, true
 	}
@@ -173,14 +179,15 @@ func (t *Tracker) FetchManifest(ctx context.Context, d oci.Digest, allMembers bo
 		return nil, false
 	}
 
-	var found []string
+	var found, reported []string
 	for _, h := range t.locate(ctx, d, t.nodesToQuery(d, allMembers), nil, tried) {
 		if h.Whole {
 			found = append(found, h.Node.ID)
 		}
+		reported = append(reported, h.holders...)
 	}
 
-	trySome(found)
+	trySome(append(found, reported...))
 	return manifest, ok
 }
 

@@ -48,8 +48,8 @@ type Plan struct {
 	Imports []string
 }
 
-// Plan fetches the current Plan from the leader. known is the hash of the caller's cached Plan. If the Plan is
-// unchanged, only Hash is set in the result. Plan returns catalog.ErrNoQuorum if no leader responds.
+// Plan fetches the current Plan from the leader or a majority of the voters. known is the hash of the caller's cached
+// Plan. If the Plan is unchanged, only Hash is set in the result. Plan returns catalog.ErrNoQuorum if neither responds.
 func (query Reader) Plan(ctx context.Context, known []byte) (Plan, error) {
 	res, err := query(ctx, &catalogpb.Query{Kind: catalogpb.Query_KIND_PLAN, KnownHash: known}, false)
 	if err != nil {
