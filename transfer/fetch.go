@@ -233,7 +233,10 @@ func (s *blobSwarm) shouldLeaveDownload(ctx context.Context, a search.Attempt) b
 		return false
 	}
 
-	isSlow := s.ownLink.wasSlow() || s.demand.ManifestSize() >= minCheckedBlob && s.hasSlowLink(ctx)
+	isSlow := s.ownLink.wasSlow()
+	if s.demand.ManifestSize() >= minCheckedBlob {
+		isSlow = s.hasSlowLink(ctx)
+	}
 	s.isTooSlow.Store(isSlow)
 	return isSlow
 }

@@ -45,7 +45,7 @@ func (a *announcer) choose(offered []string) []string {
 
 	shared := slices.DeleteFunc(a.recentNeighbours.Keys(), func(id string) bool {
 		m, ok := a.lookup(id)
-		return ok && m.Zone != a.cfg.Self.Zone || a.slowNeighbours.Has(id)
+		return (ok && m.Zone != a.cfg.Self.Zone) || a.slowNeighbours.Has(id)
 	})
 	shared = shared[max(0, len(shared)-wanted):]
 
