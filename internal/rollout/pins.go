@@ -211,7 +211,7 @@ func (p *Pins) alarms() (alarms []string) {
 	}
 	if !r.plan.Former.isEmpty() {
 		alarms = append(alarms, "this host still applies its previous farm's pins and blocks: "+
-			"end them with p2pctl catalog restore on a server, adding --empty if there is nothing to restore")
+			"end them with p2pctl catalog restore on a server, adding --empty only if there is nothing to restore")
 	}
 
 	p.mu.Lock()

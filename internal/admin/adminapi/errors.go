@@ -37,7 +37,7 @@ func (e *UndoError) Error() string {
 		listed += fmt.Sprintf(" and %d more", more)
 	}
 	return "the servers have a newer catalog, so the backup would undo changes to: " + listed +
-		"; omit the backup to keep the newer catalog"
+		"; omit the backup to keep the newer catalog, unless an attacker may have changed it"
 }
 
 // Errors that an adminserver.Backend may return. The server maps each to an API error code.

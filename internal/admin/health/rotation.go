@@ -64,7 +64,7 @@ func (s *assessment) checkRotation() {
 		text += "all hosts have switched"
 		advice = "run `p2pctl token finish` on a server"
 	} else {
-		text += "these hosts have not switched: " + strings.Join(r.Unswitched, ", ")
+		text += "these hosts are unreachable or have not switched: " + strings.Join(r.Unswitched, ", ")
 	}
 
 	if s.CollectedAt.Sub(r.Opened) > maxRotationAge {

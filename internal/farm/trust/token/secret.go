@@ -21,7 +21,7 @@ const (
 
 // ErrNoRotation means that a server has no token rotation to finish.
 var ErrNoRotation = errors.New("no token rotation is open on this server: " +
-	"run p2pctl token rotate, and give the new tokens to all hosts first")
+	"it either has not received its new token, or has already finished the rotation")
 
 // A Secret is the random value from which a farm's keys are derived. It grants full control of the farm.
 type Secret struct {
