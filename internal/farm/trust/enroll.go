@@ -319,5 +319,9 @@ func (t *Trust) accept(reply *trustpb.JoinReply) error {
 			return err
 		}
 	}
+
+	if previous == nil && t.rotation.previous.Load() != nil { // the rotation may have finished without this agent
+		t.report(diskAlarm, t.saveCredentials(own))
+	}
 	return t.update(own, previous, reply.Revocations)
 }

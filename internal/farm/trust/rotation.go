@@ -173,6 +173,20 @@ func (t *Trust) save(withIdentity bool) error {
 	return identity.write(t.cfg)
 }
 
+// saveCredentials stores an agent's credentials from the new CA without using them yet. They must reach the disk before
+// a list that this CA has signed, because the agent could not verify the list after a crash.
+func (t *Trust) saveCredentials(own *credentials) error {
+	t.saving.Lock()
+	defer t.saving.Unlock()
+
+	t.rotation.mu.Lock()
+	identity := t.currentIdentity()
+	t.rotation.mu.Unlock()
+
+	identity.membership = own.stored(identity.Farm)
+	return identity.write(t.cfg)
+}
+
 // currentIdentity returns the identity with the credentials that the node now uses.
 func (t *Trust) currentIdentity() identity {
 	i := t.identity

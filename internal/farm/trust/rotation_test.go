@@ -146,3 +146,28 @@ func TestFinishRotationReportsDiskError(t *testing.T) {
 		t.Errorf("FinishRotation() without a writable revocation list = %v; want an error", err)
 	}
 }
+
+// An agent that obtains its new certificate after the rotation has finished must store the new CA before the list that
+// this CA signs. Otherwise, a power cut leaves it trusting the previous CA with no revocation that it can verify (P12).
+func TestRotationStoresNewCABeforeItsList(t *testing.T) {
+	server, address, old := newFarm(t)
+	next := old.Next()
+	agent, revoked := newHost(t, newAgentToken(old), address), newHost(t, newAgentToken(old), address)
+	_, err := server.RevokeNode(t.Context(), revoked.ID())
+	must(t, err)
+	must(t, agent.MergeRevocations(server.Revocations()))
+	agent.switchTo(newAgentToken(next))
+	server.switchTo(next.ServerToken()).finish()
+
+	// Stop the agent's writes at the list, and then complete that write, as if the power had failed right after it.
+	list := filepath.Join(agent.cfg.Dir, "trust", "revocations")
+	must(t, errors.Join(os.Remove(list), os.Mkdir(list, 0o700)))
+	agent.join = []string{server.serve()}
+	agent.Enroll(t.Context())
+	must(t, errors.Join(os.Remove(list), os.WriteFile(list, agent.Revocations(), 0o600)))
+
+	agent.join = nil
+	if _, isOpen := agent.open().Rotation(); isOpen || connect(t, revoked, agent).err == nil {
+		t.Errorf("after the power cut: rotation open = %v, or the revoked agent connected; want neither", isOpen)
+	}
+}
