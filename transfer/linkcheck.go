@@ -35,8 +35,8 @@ const (
 	minSlowProbe, maxProbe = 30 * time.Millisecond, 200 * time.Millisecond
 	// slowLinkFactor is how many times faster the link between two peers must be for this node's link to count as slow.
 	slowLinkFactor = 3
-	// undecidedLinkTTL replaces timing.HintTTL if a probe took long but the link did not prove to be slow. It limits the
-	// cost of checks if all links are slow.
+	// undecidedLinkTTL replaces timing.HintTTL if a probe took long but the link did not prove to be slow. It limits
+	// the cost of checks if all links are slow.
 	undecidedLinkTTL = time.Minute
 )
 
@@ -59,8 +59,8 @@ func (c *linkCheck) wasSlow() bool {
 	return last != nil && last.isSlow && time.Now().Before(last.expires)
 }
 
-// hasSlowLink reports whether this node's link is much slower than the links of other nodes in its zone. Unless it has a
-// recent result, it blocks for a few milliseconds on a fast link, and for up to a second otherwise.
+// hasSlowLink reports whether this node's link is much slower than the links of other nodes in its zone. Unless it has
+// a recent result, it blocks for a few milliseconds on a fast link, and for up to a second otherwise.
 func (r *resources) hasSlowLink(ctx context.Context) bool {
 	_, _, _ = r.ownLink.running.Do("", func() (any, error) {
 		if last := r.ownLink.last.Load(); last == nil || time.Now().After(last.expires) {

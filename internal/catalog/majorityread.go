@@ -20,7 +20,7 @@ import (
 // leader can decide.
 
 const (
-	// majorityDelay is how long a read waits for the leader before it also queries the voters, and between such attempts.
+	// majorityDelay is how long a read waits for the leader before each query of the voters.
 	majorityDelay = 250 * time.Millisecond
 	// maxUnapplied limits how many log entries a voter inspects for a majority read.
 	maxUnapplied = 16

@@ -15,7 +15,6 @@ import (
 	"time"
 
 	"github.com/opencontainers/go-digest"
-	"github.com/opencontainers/image-spec/specs-go"
 	v1 "github.com/opencontainers/image-spec/specs-go/v1"
 	"golang.org/x/net/websocket"
 
@@ -67,7 +66,7 @@ func (i smallImage) name() string { return i.repo + ":" + i.tag }
 func importAll(ctx context.Context, n *procfarm.Node, all []smallImage) error {
 	files := map[string][]byte{v1.ImageLayoutFile: []byte(`{"imageLayoutVersion":"1.0.0"}`)}
 	pathOf := func(d digest.Digest) string { return "blobs/sha256/" + d.Encoded() }
-	index := v1.Index{Versioned: specs.Versioned{SchemaVersion: 2}}
+	index := v1.Index{SchemaVersion: 2}
 
 	var err error
 	for _, image := range all {

@@ -42,17 +42,18 @@ func TestMeasureSick(t *testing.T) {
 	})
 }
 
-// One sick host delays the other hosts by at most 1.5 seconds, whatever its role, and causes no second download (P1, P3).
+// One sick host delays the other hosts by at most 1.5 seconds in any role, and causes no second download (P1, P3).
 func TestSickHostDelaysOthersOnlyBriefly(t *testing.T) {
 	t.Parallel()
-	for _, scenario := range []scale.Scenario{scale.SlowOwner, scale.HungOwner, scale.HungTagServer, scale.KilledLeader} {
+	scenarios := []scale.Scenario{scale.SlowOwner, scale.HungOwner, scale.HungTagServer, scale.KilledLeader}
+	for _, scenario := range scenarios {
 		t.Run(string(scenario), func(t *testing.T) {
 			testfarm.Test(t, func(t *testing.T) {
 				c := scale.SickCase{Scenario: scenario, Hosts: 6, LayerBytes: []int64{6 << 20}, Seed: 1}
 				got := startSickFarm(t, c).measure()
 
 				if got.Seconds > 1.5 || got.UpstreamCopies != 1 {
-					t.Errorf("slowest pull took %.2f s, and the upstream sent %.2f copies; want at most 1.5 s and 1 copy",
+					t.Errorf("slowest pull took %.2f s with %.2f upstream copies; want at most 1.5 s and 1 copy",
 						got.Seconds, got.UpstreamCopies)
 				}
 			})
@@ -154,7 +155,8 @@ func (s *sickFarm) sickNodes() []*testfarm.Node {
 	case scale.HungOwner, scale.FlappingOwner:
 		return []*testfarm.Node{s.owner}
 	case scale.HungTagServer:
-		return []*testfarm.Node{s.farm.ServerOfRepository(oci.Repository{Upstream: oci.DockerHub, Path: testfarm.AppRepo})}
+		repo := oci.Repository{Upstream: oci.DockerHub, Path: testfarm.AppRepo}
+		return []*testfarm.Node{s.farm.ServerOfRepository(repo)}
 	case scale.KilledLeader:
 		return []*testfarm.Node{s.farm.Nodes[0].Leader()}
 	case scale.SlowHolders, scale.FlappingHosts: // one of them is the owner, which has the layer in any case
