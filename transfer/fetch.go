@@ -51,7 +51,7 @@ func (s *blobSwarm) fetch(ctx context.Context) error {
 		request.Impaired = s.isTooSlow.Load()
 		request.Owner = s.thisNode
 		if !localOnly {
-			request.Owner = s.preferHolder(ctx, s.ownerOf(ctx, s.digest, s.demand.Access()))
+			request.Owner = s.preferHolder(ctx, s.ownerOf(ctx, s.digest, s.demand.Access(), request.Impaired))
 		}
 
 		localErr = nil
@@ -108,8 +108,10 @@ func (r *resources) thisNode(*ring.View, []string) string { return r.cfg.Self.ID
 
 // ownerOf returns the search.Request.Owner function for a blob. If the blob's owner is in another zone, the function
 // selects this zone's gateway, which fetches from the owner. If no peer can access the repository, it selects this
-// node.
-func (r *resources) ownerOf(ctx context.Context, d oci.Digest, a ingest.Access) func(*ring.View, []string) string {
+// node. isTooSlow indicates that this node is leaving the download to another, which must be in the same zone (P11).
+func (r *resources) ownerOf(
+	ctx context.Context, d oci.Digest, a ingest.Access, isTooSlow bool,
+) func(*ring.View, []string) string {
 	me := r.cfg.Self
 	if _, err := r.pullToken(ctx, a); err != nil { // no other node can access the repository
 		return r.thisNode
@@ -120,7 +122,7 @@ func (r *resources) ownerOf(ctx context.Context, d oci.Digest, a ingest.Access) 
 		m, ok := view.Member(owner)
 		// If this node has already failed to download from the upstream, contact the owner directly. The search now
 		// skips this node, so it would pick another gateway, which would only redirect back here.
-		upstreamFailedHere := slices.Contains(without, me.ID) && !r.store.Unwritable()
+		upstreamFailedHere := slices.Contains(without, me.ID) && !r.store.Unwritable() && !isTooSlow
 		if !ok || m.Zone == me.Zone || upstreamFailedHere {
 			return owner
 		}

@@ -210,7 +210,7 @@ func (p *passThrough) fetch(ctx context.Context, off, n int64) (chunk, error) {
 	e := p.manager
 	d := p.want.Digest
 	hosted := p.manager.isHosted(p.want.Repository)
-	owner := e.ownerOf(ctx, d, p.want.access())
+	owner := e.ownerOf(ctx, d, p.want.access(), false)
 	avoided := e.blocklist.nodesFor(d)
 
 	var first firstChunk

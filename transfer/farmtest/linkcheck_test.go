@@ -1,6 +1,7 @@
 package farmtest
 
 import (
+	"slices"
 	"testing"
 	"time"
 
@@ -53,6 +54,37 @@ func TestSlowHostDownloadsIfNoOtherCan(t *testing.T) {
 
 		took := pullOneCopy(t, f, f.Nodes[1], testfarm.PutImage(t, f, 1, testfarm.AppRepo, "new", size))
 		testfarm.WantWithin(t, "the pull", took, 2*testfarm.TimeFor(size, rate)+time.Second)
+	})
+}
+
+// A slow owner leaves its download to a host in its own zone, so that no other zone receives the layer (P11).
+func TestSlowOwnerHandsOverWithinZone(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		const size, rate = 8 * mib, 20 * testfarm.Mbit
+		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 7, Seed: 3, Change: func(i int, c *node.Config) {
+			c.Zone = []string{"a", "b"}[i%2]
+		}})
+		image := testfarm.PutImage(t, f, 1, testfarm.AppRepo, "new", size)
+		d := oci.MustDigest(image.Layers[0].Digest.String())
+		owner := f.Owner(d)
+		isRemote := func(n *testfarm.Node) bool { return slices.Index(f.Nodes, n)%2 != slices.Index(f.Nodes, owner)%2 }
+		if !isRemote(f.Successor(d)) {
+			t.Fatal("the owner and its successor share a zone; want a seed that separates them")
+		}
+		owner.Host.SetNetworkLink(simnet.NetworkLink{Up: rate, Down: rate})
+
+		pull := func(n *testfarm.Node) error { return testfarm.PullImageOnce(t.Context(), n, testfarm.AppRepo, "new") }
+		took := testfarm.StartPulls(t, pull, slices.DeleteFunc(f.Others(owner), isRemote)...)()
+
+		testfarm.WantWithin(t, "the pulls", took, time.Second)
+		testfarm.WantCopies(t, f, image, 1.01)
+		var crossing int64
+		for _, n := range f.Nodes {
+			crossing += n.Transfer().CrossZoneBytes
+		}
+		if crossing > 0 {
+			t.Errorf("%d bytes were sent between the zones; want 0", crossing)
+		}
 	})
 }
 
