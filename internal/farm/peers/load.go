@@ -40,7 +40,7 @@ func (n *Network) measureLoad(address string, responded <-chan struct{}) {
 		}()
 	}
 
-	for pending, needed := len(witnesses), len(witnesses)/2+1; needed > 0; {
+	for pending, needed := len(witnesses), len(witnesses)/2+1; pending > 0 && needed > 0; {
 		select {
 		case <-responded:
 			responded = nil
@@ -49,8 +49,6 @@ func (n *Network) measureLoad(address string, responded <-chan struct{}) {
 			if pending--; err == nil {
 				n.recordResponse()
 				needed--
-			} else if pending == 0 {
-				return
 			}
 		case <-ctx.Done():
 			return

@@ -71,3 +71,62 @@ func TestHedgeDelayGrowsOnlyIfMostPeersAreSlow(t *testing.T) {
 		})
 	}
 }
+
+// Once every witness has responded or failed, the wait for a hung peer no longer counts as a response time.
+func TestHedgeDelayIgnoresDeadWitness(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		a := newCA(t)
+		l := bufconn.Listen(64 << 10)
+		serveTLS(t, a, l, io.Discard, nil)
+
+		var hasDied atomic.Bool
+		n := newClient(t, newIdentity(t, a, "client"), func(ctx context.Context, to string) (net.Conn, error) {
+			if to == "dead" && hasDied.Load() {
+				return nil, net.ErrClosed
+			}
+			c, err := l.DialContext(ctx)
+			if to == "dead" {
+				return resetConn{c, &hasDied}, err
+			}
+			return distantConn{c}, err
+		})
+		t.Cleanup(n.Close)
+		ping(t, n, "healthy")
+		ping(t, n, "dead")
+		hasDied.Store(true)
+		time.Sleep(slowResponse)
+
+		go n.measureLoad("hung", nil)
+		time.Sleep(2 * timing.MinHedgeDelay)
+		<-n.startProbe(member.Member{ID: "server", PeerAddr: "healthy"}).done
+
+		if got := n.HedgeDelay(); got > timing.MinHedgeDelay*5/4 {
+			t.Errorf("HedgeDelay() = %v; want about %v", got, timing.MinHedgeDelay)
+		}
+		time.Sleep(timing.MaxHedgeDelay)
+	})
+}
+
+// A distantConn delays the data that it reads by a millisecond.
+type distantConn struct{ net.Conn }
+
+func (c distantConn) Read(b []byte) (int, error) {
+	n, err := c.Conn.Read(b)
+	if err == nil {
+		time.Sleep(time.Millisecond)
+	}
+	return n, err
+}
+
+// A resetConn fails on the first write after hasDied is set, like a connection to a host that has rebooted.
+type resetConn struct {
+	net.Conn
+	hasDied *atomic.Bool
+}
+
+func (c resetConn) Write(b []byte) (int, error) {
+	if c.hasDied.Load() {
+		_ = c.Close()
+	}
+	return c.Conn.Write(b)
+}
