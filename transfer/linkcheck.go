@@ -40,7 +40,10 @@ const (
 	undecidedLinkTTL = time.Minute
 )
 
-var errSlowLink = errors.New("this node's link is much slower than its peers' links")
+var (
+	errSlowLink     = errors.New("this node's link is much slower than its peers' links")
+	errProbeLimited = status.Error(codes.ResourceExhausted, "the rate limit leaves no room for a probe")
+)
 
 // A linkCheck holds the result of the latest check of this node's link.
 type linkCheck struct {
@@ -159,6 +162,10 @@ func (r *resources) probe(ctx context.Context, to member.Member) (time.Duration,
 // probeOnce concurrently sends probeBytes to a peer and receives the same amount. It returns the time that the slower
 // direction takes, up to maxProbe. Other transfers may share the link, so their bytes count too.
 func (r *resources) probeOnce(ctx context.Context, to member.Member) (time.Duration, error) {
+	if err := chargeProbe(r.peers.Upload, r.peers.Download); err != nil {
+		return 0, err
+	}
+
 	ctx, cancel := context.WithTimeout(ctx, maxProbe)
 	defer cancel()
 
@@ -181,6 +188,17 @@ func (r *resources) probeOnce(ctx context.Context, to member.Member) (time.Durat
 	return max(up, down), err
 }
 
+// chargeProbe charges probeBytes to each limit. It never waits, because a delay would look like a slow link.
+func chargeProbe(limits ...peers.Limiter) error {
+	if slices.ContainsFunc(limits, func(l peers.Limiter) bool { return l.Delay() > 0 }) {
+		return errProbeLimited
+	}
+	for _, l := range limits {
+		l.Spend(probeBytes)
+	}
+	return nil
+}
+
 // askToProbe returns how long a probe takes between two peers, or 0 if it fails.
 func (r *resources) askToProbe(ctx context.Context, from, to member.Member) time.Duration {
 	ctx, cancel := context.WithTimeout(ctx, 3*maxProbe)
@@ -191,7 +209,11 @@ func (r *resources) askToProbe(ctx context.Context, from, to member.Member) time
 
 // Probe handles a peer's link check. It exchanges padding with that peer, or with the member that the peer specifies.
 func (mgr *Manager) Probe(ctx context.Context, q *transferpb.ProbeRequest) (*transferpb.ProbeReply, error) {
+	mgr.peers.Download.Spend(int64(len(q.GetPadding())))
 	if q.GetWantsPadding() {
+		if err := chargeProbe(mgr.peers.Upload); err != nil {
+			return nil, err
+		}
 		return &transferpb.ProbeReply{Padding: make([]byte, probeBytes)}, nil
 	}
 	if q.GetTarget() == "" {

@@ -5,8 +5,10 @@ import (
 	"testing"
 	"time"
 
+	"github.com/pullonce/pullonce/internal/farm/peers"
 	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/node"
+	transferpb "github.com/pullonce/pullonce/proto/transfer"
 	"github.com/pullonce/pullonce/test/images"
 	"github.com/pullonce/pullonce/test/simnet"
 	"github.com/pullonce/pullonce/test/testfarm"
@@ -86,6 +88,48 @@ func TestSlowOwnerHandsOverWithinZone(t *testing.T) {
 			t.Errorf("%d bytes were sent between the zones; want 0", crossing)
 		}
 	})
+}
+
+// Padding counts towards a node's rate limits, whether the caller or a third node receives it (P10).
+func TestProbeObeysRateLimits(t *testing.T) {
+	const limit, padding = 100 << 10, 256 << 10
+	for name, c := range map[string]struct {
+		upload, download int64
+		hasTarget        bool
+	}{
+		"upload":               {limit, 0, false},
+		"upload to target":     {limit, 0, true},
+		"download from target": {0, limit, true},
+	} {
+		t.Run(name, func(t *testing.T) {
+			testfarm.Test(t, func(t *testing.T) {
+				f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 1})
+				limited := f.AddAgent(func(cfg *node.Config) {
+					cfg.Peers.Upload = c.upload
+					cfg.Peers.Download = c.download
+				})
+				f.Settle()
+				q := &transferpb.ProbeRequest{WantsPadding: true}
+				if c.hasTarget {
+					q = &transferpb.ProbeRequest{Target: f.Nodes[0].ID()}
+				}
+
+				client := limited.DialAs(f.Nodes[1].Steal()).Transfer
+				began := time.Now()
+				moved := 0
+				for range 2 * peers.MaxMessage / padding {
+					if _, err := client.Probe(t.Context(), q); err == nil {
+						moved += padding
+					}
+				}
+
+				allowed := peers.MaxMessage + padding + int(time.Since(began).Seconds()*limit)
+				if moved == 0 || moved > allowed {
+					t.Errorf("probes transferred %d bytes; want %d to %d", moved, padding, allowed)
+				}
+			})
+		})
+	}
 }
 
 // pullOneCopy times a pull of the tag "new" on n, and checks that the upstream sends the image's first layer once.
