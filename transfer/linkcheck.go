@@ -78,7 +78,7 @@ func (r *resources) hasSlowLink(ctx context.Context) bool {
 // if the cause is that peer or affects all hosts. Otherwise, a probe of the second peer confirms the result.
 func (r *resources) checkLink(ctx context.Context) linkResult {
 	witnesses := r.linkWitnesses()
-	if len(witnesses) < 2 {
+	if len(witnesses) < 2 || r.peers.IsCPUStarved() { // an overloaded host would measure its CPU
 		return linkResult{}
 	}
 
