@@ -144,6 +144,10 @@ func (i identity) withToken(t token.Token) identity {
 	}
 	next.Farm = t.Farm()
 
+	// A rotation begins only after the one before it has finished, so the node must have missed the finishing entry.
+	if i.Previous.Farm != "" && t.Previous() == i.Farm {
+		next.Retired = append(slices.Clone(i.Retired), i.Previous.Farm)
+	}
 	if next.Farm != i.Farm && i.continuesWith(t) {
 		next.Origin = cmp.Or(i.Origin, i.Farm)
 	}

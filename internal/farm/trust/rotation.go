@@ -66,7 +66,7 @@ func CABundle(secret token.Secret) (string, error) {
 
 // isRetired reports whether this node has finished a rotation away from the given CA.
 func (t *Trust) isRetired(farm string) bool {
-	return slices.Contains(t.before.Retired, farm) || (farm == t.rotation.from && t.rotation.finished.Load())
+	return slices.Contains(t.identity.Retired, farm) || (farm == t.rotation.from && t.rotation.finished.Load())
 }
 
 // awaitsFinish reports whether this node has a successor token, but has not seen its rotation finish.
