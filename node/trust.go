@@ -102,7 +102,8 @@ func (n *Node) announceTrust() {
 	n.gossip.ApplyBlocklist()
 }
 
-// awaitNewToken returns ErrRestart when the token in the token file changes, or nil when ctx is done.
+// awaitNewToken returns ErrRestart when the token in the token file changes or a rotation retires the node's only
+// certificate, or nil when ctx is done.
 func (n *Node) awaitNewToken(ctx context.Context) error {
 	if n.trust.WatchToken(ctx) {
 		return ErrRestart

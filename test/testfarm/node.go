@@ -247,8 +247,14 @@ func (f *Farm) writeToken(path string, t token.Token) {
 func (n *Node) ChangeToken(t token.Token) {
 	n.farm.t.Helper()
 	n.farm.writeToken(n.Config.Trust.TokenFile, t)
+	n.AwaitRestart()
+}
+
+// AwaitRestart waits for a running node to exit with node.ErrRestart, and then restarts it, as p2pd does.
+func (n *Node) AwaitRestart() {
+	n.farm.t.Helper()
 	if err := n.wait(); !errors.Is(err, node.ErrRestart) {
-		n.farm.t.Errorf("%s: Run() = %v after the token changed; want %v", n.Name(), err, node.ErrRestart)
+		n.farm.t.Errorf("%s: Run() = %v; want %v", n.Name(), err, node.ErrRestart)
 	}
 	n.Start()
 }

@@ -8,6 +8,6 @@
 //
 // A successor token replaces the CA and the gossip key while the farm keeps running; see [Trust.FinishRotation].
 //
-// The ID, role and farm are fixed from Open until Run returns. When the token file changes, [Trust.WatchToken] returns
-// and the caller reopens the node. Package peers authorizes calls by role.
+// The ID, role and farm are fixed from Open until Run returns. When the token file changes or a rotation locks the node
+// out, [Trust.WatchToken] returns and the caller reopens the node. Package peers authorizes calls by role.
 package trust

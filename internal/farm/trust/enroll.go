@@ -49,6 +49,11 @@ var (
 	errUnswitched = errors.New("the server does not have the new server token yet")
 )
 
+// A finalRejection is a rejection from a server that has finished this node's rotation.
+type finalRejection struct{ error }
+
+func (r finalRejection) Unwrap() error { return r.error }
+
 // Enroll makes one attempt to obtain a certificate with this node's agent token. It does nothing if the node has no
 // agent token, or already has a certificate for it. Run calls Enroll until it succeeds.
 func (t *Trust) Enroll(ctx context.Context) {
@@ -61,17 +66,16 @@ func (t *Trust) Enroll(ctx context.Context) {
 		err = nil
 	}
 	t.report(enrollmentAlarm, err)
+
+	if _, isFinal := errors.AsType[finalRejection](err); isFinal {
+		t.report(diskAlarm, t.finishWithoutCertificate())
+	}
 }
 
 func (t *Trust) enroll(ctx context.Context) error {
 	reply, err := t.requestFromAny(ctx, t.certificateRequest())
 	if err != nil {
 		return err
-	}
-	for _, e := range reply.Revocations.GetEntries() { // the server checked only the current ID
-		if e.Node != "" && slices.Contains(t.identity.FormerIDs, e.Node) {
-			return fmt.Errorf("%w: %w", errRevoked, revokedNodeError(e.Node))
-		}
 	}
 	if err := t.accept(reply); err != nil {
 		return fmt.Errorf("invalid reply from the server: %w", err)
@@ -259,13 +263,36 @@ func (t *Trust) requestFrom(
 		return nil, false, err
 	}
 
-	if other.Server && reply.Revoked {
-		return nil, true, fmt.Errorf("%w: %s", errRevoked, reply.Refusal)
+	if !other.Server {
+		return reply, false, nil
 	}
-	if other.Server && reply.Refusal != "" {
-		return nil, true, fmt.Errorf("%w: %s", errRejected, reply.Refusal)
+
+	err = t.rejectionIn(reply)
+	if err == nil {
+		return reply, true, nil
 	}
-	return reply, other.Server, nil
+	if ca := conn.ConnectionState().PeerCertificates[1]; t.isFinishedBy(ca, reply.Revocations) {
+		err = finalRejection{err}
+	}
+	return nil, true, err
+}
+
+// rejectionIn returns an error if a server's reply rejects this node, or grants it a certificate although one of its
+// former IDs is revoked. The server checks only the current ID.
+func (t *Trust) rejectionIn(reply *trustpb.JoinReply) error {
+	if reply.Revoked {
+		return fmt.Errorf("%w: %s", errRevoked, reply.Refusal)
+	}
+	if reply.Refusal != "" {
+		return fmt.Errorf("%w: %s", errRejected, reply.Refusal)
+	}
+
+	for _, e := range reply.Revocations.GetEntries() {
+		if reply.Certificate != nil && e.Node != "" && slices.Contains(t.identity.FormerIDs, e.Node) {
+			return fmt.Errorf("%w: %w", errRevoked, revokedNodeError(e.Node))
+		}
+	}
+	return nil
 }
 
 func (t *Trust) dial(ctx context.Context, address string) (net.Conn, error) {

@@ -128,6 +128,36 @@ func (t *Trust) queryRotation(ctx context.Context) error {
 	return t.update(nil, previous, reply.Revocations)
 }
 
+// finishingEntryFor returns the finishing entry for a rejected request, or nil unless the rotation has finished and the
+// request has a token of the new CA. Without a certificate, an agent has no other way to get the entry.
+func (t *Trust) finishingEntryFor(request *trustpb.JoinRequest) *trustpb.Revocations {
+	if !t.rotation.finished.Load() || !t.issuer.secret.Accepts(request.TokenId, request.Proof) {
+		return nil
+	}
+	signed, _ := t.issuer.sign(finishingEntry(t.identity.Farm)) // the agent asks again if this fails
+	return signed
+}
+
+// finishWithoutCertificate finishes the rotation on an agent that the new CA has rejected, which leaves the agent with
+// no credentials. A running node cannot give up its last credentials, so it stores the result and then restarts.
+func (t *Trust) finishWithoutCertificate() error {
+	t.saving.Lock()
+	defer t.saving.Unlock()
+
+	t.rotation.mu.Lock()
+	identity := t.currentIdentity()
+	t.rotation.mu.Unlock()
+	if identity.Certificate != nil || identity.Previous.Farm == "" {
+		return nil
+	}
+
+	if err := identity.withPreviousRetired().write(t.cfg); err != nil {
+		return err
+	}
+	t.rotation.lockedOut.Store(true)
+	return nil
+}
+
 // rotationState answers a rotation query from the node that presented chain.
 func (t *Trust) rotationState(chain []*x509.Certificate) (*trustpb.JoinReply, error) {
 	if _, err := verifyNode(t.issuer.ca, chain); err != nil {

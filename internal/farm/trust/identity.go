@@ -146,7 +146,7 @@ func (i identity) withToken(t token.Token) identity {
 
 	// A rotation begins only after the one before it has finished, so the node must have missed the finishing entry.
 	if i.Previous.Farm != "" && t.Previous() == i.Farm {
-		next.Retired = append(slices.Clone(i.Retired), i.Previous.Farm)
+		next.Retired = i.withPreviousRetired().Retired
 	}
 	if next.Farm != i.Farm && i.continuesWith(t) {
 		next.Origin = cmp.Or(i.Origin, i.Farm)
@@ -155,6 +155,13 @@ func (i identity) withToken(t token.Token) identity {
 		next.Switched = time.Now().UTC().Truncate(time.Second)
 	}
 	return next
+}
+
+// withPreviousRetired returns a copy of i whose open rotation has finished.
+func (i identity) withPreviousRetired() identity {
+	i.Retired = append(slices.Clone(i.Retired), i.Previous.Farm)
+	i.Previous = membership{}
+	return i
 }
 
 // continuesWith reports whether t belongs to the same farm as i. The token may open or abort a rotation.

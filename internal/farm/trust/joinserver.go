@@ -104,7 +104,7 @@ func (t *Trust) serveJoinConn(ctx context.Context, raw net.Conn, slot *handshake
 	}
 	if err != nil {
 		t.handshaker.Rejections.Add(raw.RemoteAddr(), err)
-		reply = &trustpb.JoinReply{Refusal: err.Error()}
+		reply = &trustpb.JoinReply{Refusal: err.Error(), Revocations: t.finishingEntryFor(&request)}
 		rejected, ok := errors.AsType[*handshake.RejectedError](err)
 		reply.Revoked = ok && rejected.Reason == handshake.Revoked
 	} else if caller, err := netip.ParseAddrPort(raw.RemoteAddr().String()); err == nil {

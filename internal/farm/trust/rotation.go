@@ -26,6 +26,8 @@ type rotation struct {
 	mu       sync.Mutex                  // serializes changes to the credentials and the revocations
 	previous atomic.Pointer[credentials] // set while the rotation is open
 	finished atomic.Bool
+
+	lockedOut atomic.Bool // the rotation has retired the node's only certificate, so the node must restart
 }
 
 // ErrRetiredToken means that a token belongs to a CA that the node has stopped trusting.

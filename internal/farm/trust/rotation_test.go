@@ -1,7 +1,6 @@
 package trust_test
 
 import (
-	"context"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -13,7 +12,6 @@ import (
 	"strings"
 	"testing"
 	"testing/synctest"
-	"time"
 
 	"github.com/pullonce/pullonce/internal/farm/trust"
 	"github.com/pullonce/pullonce/internal/farm/trust/token"
@@ -177,24 +175,22 @@ func TestRotationStoresNewCABeforeItsList(t *testing.T) {
 
 // A token for the next rotation proves that the open one has finished, even if the host missed the finishing entry.
 func TestNextRotationRetiresTokensOfMissedFinish(t *testing.T) {
-	first := token.NewSecret()
-	second := first.Next()
-	h := newHost(t, first.ServerToken()).switchTo(second.ServerToken()).switchTo(second.Next().ServerToken())
-
-	if _, err := trust.StoredRole(h.cfg.Dir, first.ServerToken()); !errors.Is(err, trust.ErrRetiredToken) {
-		t.Errorf("StoredRole(first token) = %v; want ErrRetiredToken", err)
-	}
-	h.writeToken(first.ServerToken().Text())
 	synctest.Test(t, func(t *testing.T) {
-		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
-		defer cancel()
-		if h.WatchToken(ctx) {
+		first := token.NewSecret()
+		second := first.Next()
+		h := newHost(t, first.ServerToken()).switchTo(second.ServerToken()).switchTo(second.Next().ServerToken())
+
+		if _, err := trust.StoredRole(h.cfg.Dir, first.ServerToken()); !errors.Is(err, trust.ErrRetiredToken) {
+			t.Errorf("StoredRole(first token) = %v; want ErrRetiredToken", err)
+		}
+		h.writeToken(first.ServerToken().Text())
+		if h.detectsNewToken() {
 			t.Error("WatchToken() with the first token in the file = true; want it ignored")
 		}
-	})
 
-	h.switchTo(second.ServerToken()) // the second rotation can still be aborted
-	if _, isOpen := h.Rotation(); isOpen {
-		t.Error("a rotation is open after the abort; want none")
-	}
+		h.switchTo(second.ServerToken()) // the second rotation can still be aborted
+		if _, isOpen := h.Rotation(); isOpen {
+			t.Error("a rotation is open after the abort; want none")
+		}
+	})
 }

@@ -17,14 +17,18 @@ import (
 const tokenPollInterval = time.Second
 
 // WatchToken blocks until the token file holds a valid token that differs from the one in use, and then returns true.
-// It returns false if ctx is done first.
+// It also returns true if a rotation has retired the node's only certificate. It returns false if ctx is done first.
 func (t *Trust) WatchToken(ctx context.Context) bool {
-	if t.cfg.TokenFile == "" || t.cfg.Token != "" {
-		<-ctx.Done()
-		return false
-	}
-
 	for sleep.For(ctx, tokenPollInterval) == nil {
+		if t.rotation.lockedOut.Load() {
+			t.log.LogAttrs(ctx, slog.LevelWarn,
+				"restarting without a certificate, because the token rotation finished without this node")
+			return true
+		}
+		if t.cfg.TokenFile == "" || t.cfg.Token != "" {
+			continue
+		}
+
 		found := t.readTokenFile()
 		if !found.IsZero() && !t.usesToken(found) {
 			t.log.LogAttrs(ctx, slog.LevelInfo, "restarting with a new token",

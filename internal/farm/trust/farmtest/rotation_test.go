@@ -1,6 +1,7 @@
 package farmtest
 
 import (
+	"errors"
 	"fmt"
 	"net/http"
 	"os"
@@ -589,5 +590,43 @@ func TestRotationFinishesBehindPartition(t *testing.T) {
 		f.awaitFinished(agent)
 		testfarm.WantWithin(t, "finishing through other members", time.Since(start), 3*time.Second)
 		f.Network.Heal()
+	})
+}
+
+// An agent whose successor token is rejected has no certificate with which to ask about the rotation. It must still
+// stop trusting the old tokens when the rotation has finished, and rejoin once it has a valid token (P12).
+func TestRotationFinishesOnRejectedAgent(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		f := startRotatingFarm(t, 1, 1)
+		server, agent := f.Nodes[0], f.Nodes[1]
+		id := agent.ID()
+		oldServer := f.addWith(f.oldServer)
+		intruder := oldServer.Steal()
+		oldServer.Stop()
+		f.Remove(oldServer)
+
+		f.switchHosts(server)
+		agent.ChangeToken(f.ServerToken.Secret().NewAgentToken(time.Now().Add(-time.Hour)))
+		time.Sleep(10 * time.Second)
+		connectAll(t, intruder, []*testfarm.Node{agent}) // a rejection alone does not finish the rotation
+
+		testfarm.NoError(t, finish(t, server, true))
+		time.Sleep(10 * time.Second)
+		if _, err := trust.StoredRole(agent.Config.DataDir, f.oldAgent); !errors.Is(err, trust.ErrRetiredToken) {
+			t.Fatalf("StoredRole(old token) after the rotation = %v; want ErrRetiredToken", err)
+		}
+
+		agent.AwaitRestart()
+		time.Sleep(time.Minute)
+		checkLockedOut(t, agent.DialAs(intruder))
+		if waiting := agent.MustStatus().Trust.Waiting; !strings.Contains(waiting, "expired") {
+			t.Errorf("the agent is waiting because %q; want the expired token as the reason", waiting)
+		}
+
+		f.switchHosts(agent)
+		f.wantCAs(1, agent)
+		if agent.ID() != id {
+			t.Errorf("ID after rejoining = %s; want %s", agent.ID(), id)
+		}
 	})
 }
