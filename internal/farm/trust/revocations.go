@@ -58,8 +58,8 @@ type revocations struct {
 	mu         sync.RWMutex
 	signatures map[entry][]byte
 	hash       uint64 // independent of the order of additions; 0 for the empty set
-	// former holds an agent's entries from before its CA changed. It enforces them until it restarts, because the list
-	// that finished the rotation may be incomplete.
+	// former holds the entries from before the node's CA changed. The node enforces them until it restarts, because the
+	// new CA's list may be incomplete.
 	former map[entry][]byte
 }
 
@@ -121,6 +121,17 @@ func (r *revocations) changeCA(to *credentials, list *trustpb.Revocations) error
 	r.signatures = next.signatures
 	r.hash = next.hash
 	return nil
+}
+
+// setFormer enforces the entries of a retired CA, without verifying them or passing them on to other nodes.
+func (r *revocations) setFormer(list *trustpb.Revocations) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+
+	r.former = map[entry][]byte{}
+	for _, signed := range list.GetEntries() {
+		r.former[entry{signed.Node, signed.Token}] = signed.Signature
+	}
 }
 
 func (r *revocations) isSigned(e entry) bool {

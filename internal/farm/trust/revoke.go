@@ -135,10 +135,16 @@ func (t *Trust) loadRevocations() error {
 	}
 
 	// Ignore a list from another farm. One can be left behind if the operator deletes the identity and changes the
-	// token.
-	if _, err := t.apply(nil, nil, &list); err != nil && !errors.Is(err, errForeignRevocations) {
+	// token. If the node has retired a CA, however, the list is from that CA, and the node has missed the finish.
+	_, err = t.apply(nil, nil, &list)
+	isForeign := errors.Is(err, errForeignRevocations)
+	if err != nil && !isForeign {
 		return err
 	}
+	if isForeign && len(t.identity.Retired) > 0 {
+		t.revocations.setFormer(&list)
+	}
+
 	if t.rotation.finished.Load() { // the node may have crashed before it saved its identity
 		t.identity = t.currentIdentity()
 	}

@@ -194,3 +194,28 @@ func TestNextRotationRetiresTokensOfMissedFinish(t *testing.T) {
 		}
 	})
 }
+
+// A host that misses a finish has a list from a CA that it no longer knows. It must enforce the list until it has
+// exchanged revocations with a member.
+func TestMissedFinishLiftsNoRevocation(t *testing.T) {
+	first := token.NewSecret()
+	second := first.Next()
+	server := newHost(t, first.ServerToken()).switchTo(second.ServerToken())
+	address := server.serve()
+	agent, revoked := newHost(t, newAgentToken(second), address), newHost(t, newAgentToken(second), address)
+	_, err := server.RevokeNode(t.Context(), revoked.ID())
+	must(t, err)
+	must(t, agent.MergeRevocations(server.Revocations()))
+
+	finisher := newHost(t, first.ServerToken()).switchTo(second.ServerToken())
+	finisher.finish()
+	must(t, revoked.MergeRevocations(finisher.Revocations()))
+
+	third := second.Next()
+	agent.join = nil
+	for _, h := range []*host{server.switchTo(third.ServerToken()), agent.switchTo(newAgentToken(third))} {
+		if err := connect(t, revoked, h).err; !strings.Contains(fmt.Sprint(err), "is revoked") {
+			t.Errorf("server = %v: connect(revoked agent) = %v; want it rejected as revoked", h.IsServer(), err)
+		}
+	}
+}
