@@ -35,9 +35,9 @@ const (
 	minSlowProbe, maxProbe = 30 * time.Millisecond, 200 * time.Millisecond
 	// slowLinkFactor is how many times faster the link between two peers must be for this node's link to count as slow.
 	slowLinkFactor = 3
-	// undecidedLinkTTL replaces timing.HintTTL if a probe took long but the link did not prove to be slow. It limits
-	// the cost of checks if all links are slow.
-	undecidedLinkTTL = time.Minute
+	// uniformLinkTTL replaces timing.HintTTL if the peers' link is about as slow as this node's. It limits the cost of
+	// checks if all links are slow.
+	uniformLinkTTL = time.Minute
 )
 
 var (
@@ -105,14 +105,20 @@ func (r *resources) checkLink(ctx context.Context) linkResult {
 		again = r.timeOwnLink(ctx, witnesses[1])
 	}
 	own = max(own, again) // the first probe may have been shortened by a burst, or the second by other transfers
+	if 3*others > 2*own && !r.peers.IsCPUStarved() {
+		return linkResult{expires: time.Now().Add(uniformLinkTTL)}
+	}
 	if again < minSlowProbe || own < slowLinkFactor*others || r.peers.IsCPUStarved() {
-		return linkResult{expires: time.Now().Add(undecidedLinkTTL)}
+		return linkResult{expires: time.Now().Add(timing.HintTTL)}
 	}
 
 	r.log.Warn("leaving downloads to other nodes, because this host's network link is slow",
-		slog.Duration("probe", own), slog.Duration("peers_probe", others))
+		slog.Int("mbit_per_second", megabits(own)), slog.Int("peers_mbit_per_second", megabits(others)))
 	return linkResult{isSlow: true, expires: time.Now().Add(timing.HintTTL)}
 }
+
+// megabits converts the duration of a probe to a rate in Mbit/s.
+func megabits(probe time.Duration) int { return int(8 * probeBytes / probe.Seconds() / 1e6) }
 
 // timeOwnLink is like probe, but ignores errors. A failure, for example at an older peer, is fast and therefore no
 // evidence.

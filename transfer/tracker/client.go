@@ -187,6 +187,7 @@ func (t *Tracker) FetchManifest(ctx context.Context, d oci.Digest, allMembers bo
 		reported = append(reported, h.holders...)
 	}
 
+	reported = slices.DeleteFunc(reported, func(id string) bool { return slices.Contains(found, id) })
 	trySome(append(found, reported...))
 	return manifest, ok
 }
