@@ -31,6 +31,9 @@ type Upload interface {
 	// Append copies r to the upload and returns the number of bytes stored, even on error. Errors include
 	// oci.ErrTooLarge, blobstore.ErrNotStored (disk full) and errors from r. An upload that does not fit is discarded.
 	Append(ctx context.Context, r io.Reader) (int64, error)
+	// AppendLast is like Append, but cheaper if Commit follows. The data is certain to survive a restart only after a
+	// successful Commit or Close.
+	AppendLast(ctx context.Context, r io.Reader) (int64, error)
 	// Commit stores the upload as blob d. It returns once the blob is on disk on enough servers and linked to the
 	// repository. Errors include *oci.MismatchError, replicas.ErrTooFew and catalog.ErrNoQuorum. A failed Commit may be
 	// retried, unless it returned replicas.ErrNoRoom.
@@ -142,6 +145,11 @@ func (u *receivedUpload) Append(_ context.Context, r io.Reader) (int64, error) {
 		err = fmt.Errorf("upload %s is already complete: %w", u.id, oci.ErrTooLarge)
 	}
 	return n, err
+}
+
+// AppendLast implements Upload.
+func (u *receivedUpload) AppendLast(ctx context.Context, r io.Reader) (int64, error) {
+	return u.Append(ctx, r)
 }
 
 // Commit replicates the stored blob and adds it to the repository. d must be the blob's digest.

@@ -90,32 +90,43 @@ func (u *Upload) writeState(sync bool) error {
 	return u.store.dir.Replace(statePath(u.ID()), st.marshal(), sync)
 }
 
+// sync syncs any new data. For errors, see rollBack.
+func (u *Upload) sync() error {
+	if u.Offset() == u.synced {
+		return nil
+	}
+	if err := u.store.dir.Sync(u.file); err != nil {
+		return u.rollBack(err)
+	}
+	u.synced = u.Offset()
+	return nil
+}
+
 // save syncs any new data and then writes the state file, so that the state never refers to data lost in a power
-// failure.
-//
-// On a disk error it returns disk.ErrNotStored. The kernel may have discarded unsynced data, so a client upload is
-// rolled back to the last save, and a peer upload fails permanently.
+// failure. For errors, see rollBack.
 func (u *Upload) save() error {
-	us := u.store
 	u.savedAt = time.Now()
-	if u.Offset() == u.saved {
-		return nil
+	if err := u.sync(); err != nil || u.session.fromPeer || u.Offset() == u.saved {
+		return err
 	}
 
-	err := us.dir.Sync(u.file)
-	if err == nil && !u.session.fromPeer {
-		err = u.writeState(true)
-		if err == nil && !u.durable {
-			err = us.dir.SyncDir(uploadsDir)
-		}
+	err := u.writeState(true)
+	if err == nil && !u.durable {
+		err = u.store.dir.SyncDir(uploadsDir)
 	}
-	if err == nil {
-		u.saved = u.Offset()
-		u.durable = true
-		return nil
+	if err != nil {
+		return u.rollBack(err)
 	}
 
-	us.alarm("cannot sync an upload", err)
+	u.saved = u.Offset()
+	u.durable = true
+	return nil
+}
+
+// rollBack handles a disk error and wraps it in disk.ErrNotStored. The kernel may have discarded unsynced data, so a
+// client upload is rolled back to the last save, and a peer upload fails permanently.
+func (u *Upload) rollBack(err error) error {
+	u.store.alarm("cannot sync an upload", err)
 	err = fmt.Errorf("%w: %w", disk.ErrNotStored, err)
 	if u.session.fromPeer {
 		u.broken = err
@@ -139,6 +150,7 @@ func (u *Upload) restore() error {
 	u.created = st.created
 	u.builder = st.builder
 	u.saved = st.builder.Size()
+	u.synced = u.saved
 	u.offset.Store(u.saved)
 	u.store.setSize(u.session, u.saved, u.saved)
 	return nil

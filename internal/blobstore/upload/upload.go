@@ -36,6 +36,7 @@ type Upload struct {
 
 	builder  *piece.ListBuilder // hashes the data received so far
 	offset   atomic.Int64
+	synced   int64     // all bytes before this offset are on disk
 	saved    int64     // the offset in the state file
 	savedAt  time.Time // time of the last save attempt
 	flushed  int64     // writeback was started for all bytes before this offset
@@ -79,6 +80,18 @@ func (u *Upload) wrap(action string, err error) error {
 // Append returns oci.ErrTooLarge if the upload exceeds Config.MaxBytes, and disk.ErrNotStored if the write fails. If
 // too many appends are already running, it waits up to ten seconds for one to finish before returning ErrTooMany.
 func (u *Upload) Append(ctx context.Context, r io.Reader) (int64, error) {
+	return u.appendThen(ctx, r, u.save)
+}
+
+// AppendLast is like Append, for a caller that calls Commit next. It syncs the data, but leaves it to Close to update
+// the state file, which a successful Commit would only delete. After a crash before either, the upload resumes at an
+// earlier offset, so the caller must not acknowledge the data until then.
+func (u *Upload) AppendLast(ctx context.Context, r io.Reader) (int64, error) {
+	return u.appendThen(ctx, r, u.sync)
+}
+
+// appendThen implements Append. It calls persist for the data that has arrived, even if r fails.
+func (u *Upload) appendThen(ctx context.Context, r io.Reader, persist func() error) (int64, error) {
 	if err := u.usable(); err != nil {
 		return 0, u.wrap("append to", err)
 	}
@@ -92,7 +105,7 @@ func (u *Upload) Append(ctx context.Context, r io.Reader) (int64, error) {
 	begin := u.Offset()
 	err := u.copyFrom(ctx, r)
 	if !doesNotFit(err) {
-		err = errors.Join(err, u.save())
+		err = errors.Join(err, persist())
 	}
 	if doesNotFit(err) {
 		return 0, errors.Join(u.wrap("append to", err), u.Cancel())
@@ -298,8 +311,13 @@ func (u *Upload) Close() error {
 		return u.Cancel()
 	}
 
+	var err error
+	if u.broken == nil {
+		err = u.save() // needed only after AppendLast
+	}
+
 	u.closed = true
-	err := u.file.Close()
+	err = errors.Join(err, u.file.Close())
 	u.store.release(u.session)
 	return u.wrap("close", err)
 }
@@ -321,7 +339,7 @@ func (u *Upload) Commit(ctx context.Context, d oci.Digest, move func(l *piece.Li
 	}
 
 	u.store.setDigest(u.session, d)
-	if err := u.save(); err != nil {
+	if err := u.sync(); err != nil {
 		return u.wrap("commit", err)
 	}
 

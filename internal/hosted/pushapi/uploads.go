@@ -233,13 +233,18 @@ func (h *Handler) appendBody(w http.ResponseWriter, r *http.Request, p push, u h
 }
 
 // appendExpecting appends source to u. If its size in bytes is known and cannot fit, it fails without reading any data.
+// Only a PATCH leaves the upload open; the other requests go on to commit it.
 func appendExpecting(r *http.Request, u hosted.Upload, source io.Reader, size int64) (int64, error) {
 	if size > 0 {
 		if err := u.Expect(size); err != nil {
 			return 0, err
 		}
 	}
-	return u.Append(r.Context(), source)
+
+	if r.Method == http.MethodPatch {
+		return u.Append(r.Context(), source)
+	}
+	return u.AppendLast(r.Context(), source)
 }
 
 // parseContentRange parses a range in OCI format ("first-last") or RFC 9110 format ("bytes first-last/size") and
