@@ -42,6 +42,8 @@ type fakeNetwork struct {
 	useGRPC bool         // send RPCs through real gRPC connections
 	rand    *rand.Rand   // guarded by mu
 
+	confirms atomic.Int64 // Confirm calls that have reached a server
+
 	mu          sync.Mutex
 	nodes       map[string]*fakeNode
 	cut         map[[2]string]bool
@@ -578,6 +580,10 @@ func (c fakeConn) Invoke(ctx context.Context, method string, args, reply any, _ 
 	to := c.net.running(c.to)
 	if to == nil || to.agent { // package peers never sends catalog RPCs to an agent
 		return status.Error(codes.Unavailable, "connection refused")
+	}
+
+	if method == catalogpb.Catalog_Confirm_FullMethodName {
+		c.net.confirms.Add(1)
 	}
 
 	request := proto.Clone(args.(proto.Message))

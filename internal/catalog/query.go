@@ -38,7 +38,7 @@ func (c *Catalog) query(ctx context.Context, q *catalogpb.Query, stale bool) (*c
 	began := time.Now()
 	var result *catalogpb.QueryResult
 	local := func(ctx context.Context, r *replica) (err error) {
-		result, err = c.queryAsLeader(ctx, r, q)
+		result, err = c.queryAsLeader(ctx, r, q, nil)
 		return err
 	}
 
@@ -51,7 +51,12 @@ func (c *Catalog) query(ctx context.Context, q *catalogpb.Query, stale bool) (*c
 			call = client.QuerySettings
 		}
 
-		reply, err := call(ctx, &catalogpb.QueryRequest{Catalog: catalog, Stale: stale, Query: q})
+		reply, err := call(ctx, &catalogpb.QueryRequest{
+			Catalog:      catalog,
+			Stale:        stale,
+			Query:        q,
+			Confirmation: c.confirmation(catalog),
+		})
 		if err != nil {
 			return nil, fmt.Errorf("%w: %w", errNotLeader, err) // reads are safe to retry
 		}
@@ -78,6 +83,15 @@ func (c *Catalog) query(ctx context.Context, q *catalogpb.Query, stale bool) (*c
 
 	c.metrics.observe(kindRead, began, err)
 	return result, err
+}
+
+// confirmation returns what this node would reply to Confirm, or nil if it has no replica of the given catalog.
+func (c *Catalog) confirmation(catalog string) *catalogpb.Confirmation {
+	r := c.local.current()
+	if r == nil || r.catalog != catalog {
+		return nil
+	}
+	return &catalogpb.Confirmation{Raft: r.name, Term: r.raft.CurrentTerm()}
 }
 
 // isSettingsQuery reports whether q reads settings. Only servers may do that, because settings include password hashes.
@@ -164,13 +178,15 @@ func (c *Catalog) awaitVoters(ctx context.Context) {
 
 // queryAsLeader executes q on r as a linearizable read. It returns errNotLeader if r is not the leader. If the farm has
 // two catalogs, queries for unused blobs (KIND_HOLDS_ALL) fail with ErrTwoCatalogs, because the other catalog may
-// reference those blobs.
-func (c *Catalog) queryAsLeader(ctx context.Context, r *replica, q *catalogpb.Query) (*catalogpb.QueryResult, error) {
+// reference those blobs. For caller, see replica.readIndex.
+func (c *Catalog) queryAsLeader(
+	ctx context.Context, r *replica, q *catalogpb.Query, caller *catalogpb.Confirmation,
+) (*catalogpb.QueryResult, error) {
 	if q.GetKind() == catalogpb.Query_KIND_HOLDS_ALL && c.hasConflictingCatalog() {
 		return nil, ErrTwoCatalogs
 	}
 
-	view, err := r.read(ctx)
+	view, err := r.read(ctx, caller)
 	if err != nil {
 		return nil, err
 	}
@@ -181,9 +197,9 @@ func (c *Catalog) queryAsLeader(ctx context.Context, r *replica, q *catalogpb.Qu
 }
 
 // read returns a view that includes every write committed before the call. It returns errNotLeader unless a majority
-// confirms r's leadership within Config.CallTimeout.
-func (r *replica) read(ctx context.Context) (state.View, error) {
-	index, err := r.readIndex(ctx)
+// confirms r's leadership within Config.CallTimeout. For caller, see readIndex.
+func (r *replica) read(ctx context.Context, caller *catalogpb.Confirmation) (state.View, error) {
+	index, err := r.readIndex(ctx, caller)
 	if err != nil {
 		return state.View{}, err
 	}
@@ -221,7 +237,7 @@ func (s *server) query(ctx context.Context, p *catalogpb.QueryRequest) *catalogp
 	case p.GetStale():
 		result, err = r.machine.View().Query(p.GetQuery())
 	case r.isLeader():
-		result, err = s.catalog.queryAsLeader(ctx, r, p.GetQuery())
+		result, err = s.catalog.queryAsLeader(ctx, r, p.GetQuery(), p.GetConfirmation())
 	}
 	if err != nil {
 		return &catalogpb.QueryReply{Redirect: s.catalog.redirectOf(err)}

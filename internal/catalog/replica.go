@@ -19,6 +19,7 @@ import (
 	"github.com/pullonce/pullonce/internal/farm/latency"
 	"github.com/pullonce/pullonce/internal/support/iolock"
 	"github.com/pullonce/pullonce/internal/support/sleep"
+	catalogpb "github.com/pullonce/pullonce/proto/catalog"
 )
 
 const (
@@ -407,8 +408,32 @@ func futureError(ctx context.Context, f raft.Future) error {
 
 // readIndex returns the log index that must be applied before serving a linearizable read. Concurrent calls share a
 // single leadership check. On failure it returns errNotLeader or ErrNoQuorum.
-func (r *replica) readIndex(ctx context.Context) (uint64, error) {
+//
+// caller is the confirmation that another server sent with its query, or nil. It can replace the leadership check, but
+// only for that query, because it may be older than the other reads that are waiting.
+func (r *replica) readIndex(ctx context.Context, caller *catalogpb.Confirmation) (uint64, error) {
+	if index, ok := r.indexConfirmedBy(caller); ok {
+		return index, nil
+	}
 	return r.barrier.wait(ctx, r.spawn, r.confirmLeadership)
+}
+
+// indexConfirmedBy is like confirmLeadership, but makes no calls. It returns false unless this leader and the caller
+// are a majority of the voters, and the caller had not advanced past this leader's term when it began its read.
+func (r *replica) indexConfirmedBy(caller *catalogpb.Confirmation) (index uint64, ok bool) {
+	term := r.raft.CurrentTerm()
+	if caller == nil || caller.GetTerm() > term || r.ready.Load() != term { // see commitOwnTerm
+		return 0, false
+	}
+
+	index = r.raft.CommitIndex()
+	voters := voterNames(r.wireServers())
+	agree := 0
+	for _, name := range voters {
+		agree += b2i(name == r.name || name == caller.GetRaft())
+	}
+
+	return index, agree >= quorumOf(len(voters)) && r.isLeader() && r.raft.CurrentTerm() == term
 }
 
 // confirmLeadership returns this leader's commit index, after a majority of the voters has confirmed that it is still

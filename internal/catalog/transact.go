@@ -92,7 +92,7 @@ func (c *Catalog) Content(ctx context.Context) (View, error) {
 	if err != nil {
 		return View{}, noQuorum(ctx, err)
 	}
-	v, err := r.read(ctx)
+	v, err := r.read(ctx, nil)
 	if err != nil {
 		return View{}, noQuorum(ctx, err)
 	}

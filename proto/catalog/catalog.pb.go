@@ -11,12 +11,11 @@
 package catalogpb
 
 import (
+	protoreflect "google.golang.org/protobuf/reflect/protoreflect"
+	protoimpl "google.golang.org/protobuf/runtime/protoimpl"
 	reflect "reflect"
 	sync "sync"
 	unsafe "unsafe"
-
-	protoreflect "google.golang.org/protobuf/reflect/protoreflect"
-	protoimpl "google.golang.org/protobuf/runtime/protoimpl"
 )
 
 const (
@@ -108,7 +107,7 @@ func (x Query_Kind) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use Query_Kind.Descriptor instead.
 func (Query_Kind) EnumDescriptor() ([]byte, []int) {
-	return file_proto_catalog_catalog_proto_rawDescGZIP(), []int{13, 0}
+	return file_proto_catalog_catalog_proto_rawDescGZIP(), []int{14, 0}
 }
 
 // Preface is the first message on a Raft stream. It has a two-byte length prefix.
@@ -964,7 +963,9 @@ type QueryRequest struct {
 	Query   *Query                 `protobuf:"bytes,3,opt,name=query,proto3" json:"query,omitempty"`
 	// For a read from a majority: the sorted replica names of all voters. A voter that agrees with this list answers even
 	// if it is not the leader, provided that it has applied its whole log.
-	Voters        []string `protobuf:"bytes,4,rep,name=voters,proto3" json:"voters,omitempty"`
+	Voters []string `protobuf:"bytes,4,rep,name=voters,proto3" json:"voters,omitempty"`
+	// Set by a server. It saves the leader from calling Confirm if the caller and the leader are a majority.
+	Confirmation  *Confirmation `protobuf:"bytes,5,opt,name=confirmation,proto3" json:"confirmation,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1027,6 +1028,66 @@ func (x *QueryRequest) GetVoters() []string {
 	return nil
 }
 
+func (x *QueryRequest) GetConfirmation() *Confirmation {
+	if x != nil {
+		return x.Confirmation
+	}
+	return nil
+}
+
+// Confirmation reports the term of the caller's replica, as read after the query began.
+type Confirmation struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Raft          string                 `protobuf:"bytes,1,opt,name=raft,proto3" json:"raft,omitempty"` // the replica's name
+	Term          uint64                 `protobuf:"varint,2,opt,name=term,proto3" json:"term,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Confirmation) Reset() {
+	*x = Confirmation{}
+	mi := &file_proto_catalog_catalog_proto_msgTypes[13]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Confirmation) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Confirmation) ProtoMessage() {}
+
+func (x *Confirmation) ProtoReflect() protoreflect.Message {
+	mi := &file_proto_catalog_catalog_proto_msgTypes[13]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Confirmation.ProtoReflect.Descriptor instead.
+func (*Confirmation) Descriptor() ([]byte, []int) {
+	return file_proto_catalog_catalog_proto_rawDescGZIP(), []int{13}
+}
+
+func (x *Confirmation) GetRaft() string {
+	if x != nil {
+		return x.Raft
+	}
+	return ""
+}
+
+func (x *Confirmation) GetTerm() uint64 {
+	if x != nil {
+		return x.Term
+	}
+	return 0
+}
+
 // Query selects one part of the state. Which fields are used depends on the kind.
 type Query struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -1046,7 +1107,7 @@ type Query struct {
 
 func (x *Query) Reset() {
 	*x = Query{}
-	mi := &file_proto_catalog_catalog_proto_msgTypes[13]
+	mi := &file_proto_catalog_catalog_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1058,7 +1119,7 @@ func (x *Query) String() string {
 func (*Query) ProtoMessage() {}
 
 func (x *Query) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_catalog_catalog_proto_msgTypes[13]
+	mi := &file_proto_catalog_catalog_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1071,7 +1132,7 @@ func (x *Query) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Query.ProtoReflect.Descriptor instead.
 func (*Query) Descriptor() ([]byte, []int) {
-	return file_proto_catalog_catalog_proto_rawDescGZIP(), []int{13}
+	return file_proto_catalog_catalog_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *Query) GetKind() Query_Kind {
@@ -1169,7 +1230,7 @@ type QueryResult struct {
 
 func (x *QueryResult) Reset() {
 	*x = QueryResult{}
-	mi := &file_proto_catalog_catalog_proto_msgTypes[14]
+	mi := &file_proto_catalog_catalog_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1181,7 +1242,7 @@ func (x *QueryResult) String() string {
 func (*QueryResult) ProtoMessage() {}
 
 func (x *QueryResult) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_catalog_catalog_proto_msgTypes[14]
+	mi := &file_proto_catalog_catalog_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1194,7 +1255,7 @@ func (x *QueryResult) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use QueryResult.ProtoReflect.Descriptor instead.
 func (*QueryResult) Descriptor() ([]byte, []int) {
-	return file_proto_catalog_catalog_proto_rawDescGZIP(), []int{14}
+	return file_proto_catalog_catalog_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *QueryResult) GetFound() bool {
@@ -1319,7 +1380,7 @@ type QueryReply struct {
 
 func (x *QueryReply) Reset() {
 	*x = QueryReply{}
-	mi := &file_proto_catalog_catalog_proto_msgTypes[15]
+	mi := &file_proto_catalog_catalog_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1331,7 +1392,7 @@ func (x *QueryReply) String() string {
 func (*QueryReply) ProtoMessage() {}
 
 func (x *QueryReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_catalog_catalog_proto_msgTypes[15]
+	mi := &file_proto_catalog_catalog_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1344,7 +1405,7 @@ func (x *QueryReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use QueryReply.ProtoReflect.Descriptor instead.
 func (*QueryReply) Descriptor() ([]byte, []int) {
-	return file_proto_catalog_catalog_proto_rawDescGZIP(), []int{15}
+	return file_proto_catalog_catalog_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *QueryReply) GetRedirect() *Redirect {
@@ -1370,7 +1431,7 @@ type LastStateRequest struct {
 
 func (x *LastStateRequest) Reset() {
 	*x = LastStateRequest{}
-	mi := &file_proto_catalog_catalog_proto_msgTypes[16]
+	mi := &file_proto_catalog_catalog_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1382,7 +1443,7 @@ func (x *LastStateRequest) String() string {
 func (*LastStateRequest) ProtoMessage() {}
 
 func (x *LastStateRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_catalog_catalog_proto_msgTypes[16]
+	mi := &file_proto_catalog_catalog_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1395,7 +1456,7 @@ func (x *LastStateRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LastStateRequest.ProtoReflect.Descriptor instead.
 func (*LastStateRequest) Descriptor() ([]byte, []int) {
-	return file_proto_catalog_catalog_proto_rawDescGZIP(), []int{16}
+	return file_proto_catalog_catalog_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *LastStateRequest) GetSetAside() bool {
@@ -1414,7 +1475,7 @@ type LastStateReply struct {
 
 func (x *LastStateReply) Reset() {
 	*x = LastStateReply{}
-	mi := &file_proto_catalog_catalog_proto_msgTypes[17]
+	mi := &file_proto_catalog_catalog_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1426,7 +1487,7 @@ func (x *LastStateReply) String() string {
 func (*LastStateReply) ProtoMessage() {}
 
 func (x *LastStateReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_catalog_catalog_proto_msgTypes[17]
+	mi := &file_proto_catalog_catalog_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1439,7 +1500,7 @@ func (x *LastStateReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LastStateReply.ProtoReflect.Descriptor instead.
 func (*LastStateReply) Descriptor() ([]byte, []int) {
-	return file_proto_catalog_catalog_proto_rawDescGZIP(), []int{17}
+	return file_proto_catalog_catalog_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *LastStateReply) GetData() []byte {
@@ -1522,12 +1583,16 @@ const file_proto_catalog_catalog_proto_rawDesc = "" +
 	"\n" +
 	"GrantReply\x126\n" +
 	"\bredirect\x18\x01 \x01(\v2\x1a.pullonce.catalog.RedirectR\bredirect\x12\x14\n" +
-	"\x05grant\x18\x02 \x01(\fR\x05grant\"\x85\x01\n" +
+	"\x05grant\x18\x02 \x01(\fR\x05grant\"\xc9\x01\n" +
 	"\fQueryRequest\x12\x18\n" +
 	"\acatalog\x18\x01 \x01(\tR\acatalog\x12\x14\n" +
 	"\x05stale\x18\x02 \x01(\bR\x05stale\x12-\n" +
 	"\x05query\x18\x03 \x01(\v2\x17.pullonce.catalog.QueryR\x05query\x12\x16\n" +
-	"\x06voters\x18\x04 \x03(\tR\x06voters\"\xb9\x04\n" +
+	"\x06voters\x18\x04 \x03(\tR\x06voters\x12B\n" +
+	"\fconfirmation\x18\x05 \x01(\v2\x1e.pullonce.catalog.ConfirmationR\fconfirmation\"6\n" +
+	"\fConfirmation\x12\x12\n" +
+	"\x04raft\x18\x01 \x01(\tR\x04raft\x12\x12\n" +
+	"\x04term\x18\x02 \x01(\x04R\x04term\"\xb9\x04\n" +
 	"\x05Query\x120\n" +
 	"\x04kind\x18\x01 \x01(\x0e2\x1c.pullonce.catalog.Query.KindR\x04kind\x12\x1e\n" +
 	"\n" +
@@ -1609,72 +1674,71 @@ func file_proto_catalog_catalog_proto_rawDescGZIP() []byte {
 	return file_proto_catalog_catalog_proto_rawDescData
 }
 
-var (
-	file_proto_catalog_catalog_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-	file_proto_catalog_catalog_proto_msgTypes  = make([]protoimpl.MessageInfo, 18)
-	file_proto_catalog_catalog_proto_goTypes   = []any{
-		Query_Kind(0),            // 0: pullonce.catalog.Query.Kind
-		(*Preface)(nil),          // 1: pullonce.catalog.Preface
-		(*PrefaceReply)(nil),     // 2: pullonce.catalog.PrefaceReply
-		(*Server)(nil),           // 3: pullonce.catalog.Server
-		(*HelloRequest)(nil),     // 4: pullonce.catalog.HelloRequest
-		(*HelloReply)(nil),       // 5: pullonce.catalog.HelloReply
-		(*ConfirmRequest)(nil),   // 6: pullonce.catalog.ConfirmRequest
-		(*ConfirmReply)(nil),     // 7: pullonce.catalog.ConfirmReply
-		(*Redirect)(nil),         // 8: pullonce.catalog.Redirect
-		(*ApplyRequest)(nil),     // 9: pullonce.catalog.ApplyRequest
-		(*ApplyReply)(nil),       // 10: pullonce.catalog.ApplyReply
-		(*GrantRequest)(nil),     // 11: pullonce.catalog.GrantRequest
-		(*GrantReply)(nil),       // 12: pullonce.catalog.GrantReply
-		(*QueryRequest)(nil),     // 13: pullonce.catalog.QueryRequest
-		(*Query)(nil),            // 14: pullonce.catalog.Query
-		(*QueryResult)(nil),      // 15: pullonce.catalog.QueryResult
-		(*QueryReply)(nil),       // 16: pullonce.catalog.QueryReply
-		(*LastStateRequest)(nil), // 17: pullonce.catalog.LastStateRequest
-		(*LastStateReply)(nil),   // 18: pullonce.catalog.LastStateReply
-		(*Tag)(nil),              // 19: pullonce.catalog.Tag
-		(*Manifest)(nil),         // 20: pullonce.catalog.Manifest
-		(*RepoLink)(nil),         // 21: pullonce.catalog.RepoLink
-		(*Pin)(nil),              // 22: pullonce.catalog.Pin
-		(*Setting)(nil),          // 23: pullonce.catalog.Setting
-	}
-)
-
+var file_proto_catalog_catalog_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
+var file_proto_catalog_catalog_proto_msgTypes = make([]protoimpl.MessageInfo, 19)
+var file_proto_catalog_catalog_proto_goTypes = []any{
+	(Query_Kind)(0),          // 0: pullonce.catalog.Query.Kind
+	(*Preface)(nil),          // 1: pullonce.catalog.Preface
+	(*PrefaceReply)(nil),     // 2: pullonce.catalog.PrefaceReply
+	(*Server)(nil),           // 3: pullonce.catalog.Server
+	(*HelloRequest)(nil),     // 4: pullonce.catalog.HelloRequest
+	(*HelloReply)(nil),       // 5: pullonce.catalog.HelloReply
+	(*ConfirmRequest)(nil),   // 6: pullonce.catalog.ConfirmRequest
+	(*ConfirmReply)(nil),     // 7: pullonce.catalog.ConfirmReply
+	(*Redirect)(nil),         // 8: pullonce.catalog.Redirect
+	(*ApplyRequest)(nil),     // 9: pullonce.catalog.ApplyRequest
+	(*ApplyReply)(nil),       // 10: pullonce.catalog.ApplyReply
+	(*GrantRequest)(nil),     // 11: pullonce.catalog.GrantRequest
+	(*GrantReply)(nil),       // 12: pullonce.catalog.GrantReply
+	(*QueryRequest)(nil),     // 13: pullonce.catalog.QueryRequest
+	(*Confirmation)(nil),     // 14: pullonce.catalog.Confirmation
+	(*Query)(nil),            // 15: pullonce.catalog.Query
+	(*QueryResult)(nil),      // 16: pullonce.catalog.QueryResult
+	(*QueryReply)(nil),       // 17: pullonce.catalog.QueryReply
+	(*LastStateRequest)(nil), // 18: pullonce.catalog.LastStateRequest
+	(*LastStateReply)(nil),   // 19: pullonce.catalog.LastStateReply
+	(*Tag)(nil),              // 20: pullonce.catalog.Tag
+	(*Manifest)(nil),         // 21: pullonce.catalog.Manifest
+	(*RepoLink)(nil),         // 22: pullonce.catalog.RepoLink
+	(*Pin)(nil),              // 23: pullonce.catalog.Pin
+	(*Setting)(nil),          // 24: pullonce.catalog.Setting
+}
 var file_proto_catalog_catalog_proto_depIdxs = []int32{
 	3,  // 0: pullonce.catalog.HelloReply.servers:type_name -> pullonce.catalog.Server
 	8,  // 1: pullonce.catalog.ApplyReply.redirect:type_name -> pullonce.catalog.Redirect
 	8,  // 2: pullonce.catalog.GrantReply.redirect:type_name -> pullonce.catalog.Redirect
-	14, // 3: pullonce.catalog.QueryRequest.query:type_name -> pullonce.catalog.Query
-	0,  // 4: pullonce.catalog.Query.kind:type_name -> pullonce.catalog.Query.Kind
-	19, // 5: pullonce.catalog.QueryResult.tags:type_name -> pullonce.catalog.Tag
-	20, // 6: pullonce.catalog.QueryResult.manifests:type_name -> pullonce.catalog.Manifest
-	21, // 7: pullonce.catalog.QueryResult.repo_link:type_name -> pullonce.catalog.RepoLink
-	22, // 8: pullonce.catalog.QueryResult.pin:type_name -> pullonce.catalog.Pin
-	21, // 9: pullonce.catalog.QueryResult.repo_links:type_name -> pullonce.catalog.RepoLink
-	21, // 10: pullonce.catalog.QueryResult.next:type_name -> pullonce.catalog.RepoLink
-	23, // 11: pullonce.catalog.QueryResult.settings:type_name -> pullonce.catalog.Setting
-	22, // 12: pullonce.catalog.QueryResult.pins:type_name -> pullonce.catalog.Pin
-	8,  // 13: pullonce.catalog.QueryReply.redirect:type_name -> pullonce.catalog.Redirect
-	15, // 14: pullonce.catalog.QueryReply.result:type_name -> pullonce.catalog.QueryResult
-	4,  // 15: pullonce.catalog.Catalog.Hello:input_type -> pullonce.catalog.HelloRequest
-	13, // 16: pullonce.catalog.Catalog.Query:input_type -> pullonce.catalog.QueryRequest
-	11, // 17: pullonce.catalog.Catalog.Grant:input_type -> pullonce.catalog.GrantRequest
-	13, // 18: pullonce.catalog.Catalog.QuerySettings:input_type -> pullonce.catalog.QueryRequest
-	9,  // 19: pullonce.catalog.Catalog.Apply:input_type -> pullonce.catalog.ApplyRequest
-	6,  // 20: pullonce.catalog.Catalog.Confirm:input_type -> pullonce.catalog.ConfirmRequest
-	17, // 21: pullonce.catalog.Catalog.LastState:input_type -> pullonce.catalog.LastStateRequest
-	5,  // 22: pullonce.catalog.Catalog.Hello:output_type -> pullonce.catalog.HelloReply
-	16, // 23: pullonce.catalog.Catalog.Query:output_type -> pullonce.catalog.QueryReply
-	12, // 24: pullonce.catalog.Catalog.Grant:output_type -> pullonce.catalog.GrantReply
-	16, // 25: pullonce.catalog.Catalog.QuerySettings:output_type -> pullonce.catalog.QueryReply
-	10, // 26: pullonce.catalog.Catalog.Apply:output_type -> pullonce.catalog.ApplyReply
-	7,  // 27: pullonce.catalog.Catalog.Confirm:output_type -> pullonce.catalog.ConfirmReply
-	18, // 28: pullonce.catalog.Catalog.LastState:output_type -> pullonce.catalog.LastStateReply
-	22, // [22:29] is the sub-list for method output_type
-	15, // [15:22] is the sub-list for method input_type
-	15, // [15:15] is the sub-list for extension type_name
-	15, // [15:15] is the sub-list for extension extendee
-	0,  // [0:15] is the sub-list for field type_name
+	15, // 3: pullonce.catalog.QueryRequest.query:type_name -> pullonce.catalog.Query
+	14, // 4: pullonce.catalog.QueryRequest.confirmation:type_name -> pullonce.catalog.Confirmation
+	0,  // 5: pullonce.catalog.Query.kind:type_name -> pullonce.catalog.Query.Kind
+	20, // 6: pullonce.catalog.QueryResult.tags:type_name -> pullonce.catalog.Tag
+	21, // 7: pullonce.catalog.QueryResult.manifests:type_name -> pullonce.catalog.Manifest
+	22, // 8: pullonce.catalog.QueryResult.repo_link:type_name -> pullonce.catalog.RepoLink
+	23, // 9: pullonce.catalog.QueryResult.pin:type_name -> pullonce.catalog.Pin
+	22, // 10: pullonce.catalog.QueryResult.repo_links:type_name -> pullonce.catalog.RepoLink
+	22, // 11: pullonce.catalog.QueryResult.next:type_name -> pullonce.catalog.RepoLink
+	24, // 12: pullonce.catalog.QueryResult.settings:type_name -> pullonce.catalog.Setting
+	23, // 13: pullonce.catalog.QueryResult.pins:type_name -> pullonce.catalog.Pin
+	8,  // 14: pullonce.catalog.QueryReply.redirect:type_name -> pullonce.catalog.Redirect
+	16, // 15: pullonce.catalog.QueryReply.result:type_name -> pullonce.catalog.QueryResult
+	4,  // 16: pullonce.catalog.Catalog.Hello:input_type -> pullonce.catalog.HelloRequest
+	13, // 17: pullonce.catalog.Catalog.Query:input_type -> pullonce.catalog.QueryRequest
+	11, // 18: pullonce.catalog.Catalog.Grant:input_type -> pullonce.catalog.GrantRequest
+	13, // 19: pullonce.catalog.Catalog.QuerySettings:input_type -> pullonce.catalog.QueryRequest
+	9,  // 20: pullonce.catalog.Catalog.Apply:input_type -> pullonce.catalog.ApplyRequest
+	6,  // 21: pullonce.catalog.Catalog.Confirm:input_type -> pullonce.catalog.ConfirmRequest
+	18, // 22: pullonce.catalog.Catalog.LastState:input_type -> pullonce.catalog.LastStateRequest
+	5,  // 23: pullonce.catalog.Catalog.Hello:output_type -> pullonce.catalog.HelloReply
+	17, // 24: pullonce.catalog.Catalog.Query:output_type -> pullonce.catalog.QueryReply
+	12, // 25: pullonce.catalog.Catalog.Grant:output_type -> pullonce.catalog.GrantReply
+	17, // 26: pullonce.catalog.Catalog.QuerySettings:output_type -> pullonce.catalog.QueryReply
+	10, // 27: pullonce.catalog.Catalog.Apply:output_type -> pullonce.catalog.ApplyReply
+	7,  // 28: pullonce.catalog.Catalog.Confirm:output_type -> pullonce.catalog.ConfirmReply
+	19, // 29: pullonce.catalog.Catalog.LastState:output_type -> pullonce.catalog.LastStateReply
+	23, // [23:30] is the sub-list for method output_type
+	16, // [16:23] is the sub-list for method input_type
+	16, // [16:16] is the sub-list for extension type_name
+	16, // [16:16] is the sub-list for extension extendee
+	0,  // [0:16] is the sub-list for field type_name
 }
 
 func init() { file_proto_catalog_catalog_proto_init() }
@@ -1689,7 +1753,7 @@ func file_proto_catalog_catalog_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_proto_catalog_catalog_proto_rawDesc), len(file_proto_catalog_catalog_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   18,
+			NumMessages:   19,
 			NumExtensions: 0,
 			NumServices:   1,
 		},
