@@ -37,6 +37,7 @@ type farm struct {
 	tuneStore func(*blobstore.Config)
 	sent      atomic.Int64 // total bytes transferred on all connections
 	streams   atomic.Int64 // streaming RPCs that the servers have received
+	calls     atomic.Int64 // unary RPCs that the servers have received
 
 	mu          sync.Mutex
 	nodes       map[string]*node // most recent instance of each server, by ID
@@ -248,6 +249,7 @@ func (n *node) newServer() *grpc.Server {
 	}
 
 	unary := func(ctx context.Context, request any, _ *grpc.UnaryServerInfo, handle grpc.UnaryHandler) (any, error) {
+		n.f.calls.Add(1)
 		if err := mayHang(ctx); err != nil {
 			return nil, err
 		}

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/pullonce/pullonce/internal/blobstore"
+	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/internal/support/lru"
 	replicaspb "github.com/pullonce/pullonce/proto/replicas"
 )
@@ -17,6 +18,8 @@ const (
 	maxForwarded = 8
 	// clientIdleTimeout is how long to wait for more client data while forwarding an upload.
 	clientIdleTimeout = time.Minute
+	// maxReceiptAge is how long a server's confirmation of a forwarded blob counts as a confirmed replica.
+	maxReceiptAge = time.Second
 )
 
 // Forward starts streaming an incoming upload to the other servers, so that Replicate completes sooner. It returns
@@ -34,27 +37,55 @@ func (r *Replicator) Forward(ctx context.Context, upload string) {
 	r.uploads.start(ctx, upload, others, func(ctx context.Context, to *server) {
 		if err := r.forwardTo(ctx, to, upload); err != nil {
 			r.log.Debug("cannot forward an upload", slog.String("peer", to.ID), slog.Any("error", err))
-			return
 		}
-		r.uploads.stored.Set(forwardedTo{upload, to.ID}, struct{}{})
 	})
 }
 
-// forwardTo streams an in-progress upload to a server and waits until the server has stored it.
+// forwardTo streams an in-progress upload to a server and waits until the server has stored it. It records the
+// server's confirmation as a receipt.
 func (r *Replicator) forwardTo(ctx context.Context, to *server, upload string) error {
 	f, err := r.local.store.FollowUpload(upload)
 	if err != nil {
 		return err
 	}
 	defer func() { _ = f.Close() }()
-	return r.peers.store(ctx, to.Member, &replicaspb.Part_Head{Size: -1, Algorithm: f.Algorithm()}, uploadSource{f})
+
+	source := &uploadSource{Follower: f}
+	head := &replicaspb.Part_Head{Size: -1, Algorithm: f.Algorithm()}
+	if err := r.peers.store(ctx, to.Member, head, source); err != nil {
+		return err
+	}
+
+	r.uploads.stored.Set(forwardedTo{upload, to.ID}, receipt{digest: source.digest, at: time.Now()})
+	return nil
+}
+
+// A receipt records that a server has a forwarded blob on disk, and has marked it as hosted and recently used.
+type receipt struct {
+	digest oci.Digest
+	at     time.Time
+}
+
+// confirms reports whether the server need not be asked for blob d. If a commit has failed, the client may retry it
+// much later, or append more data first.
+func (c receipt) confirms(d oci.Digest) bool {
+	return c.digest == d && time.Since(c.at) < maxReceiptAge
 }
 
 // An uploadSource reads an upload while its client is sending it.
-type uploadSource struct{ *blobstore.Follower }
+type uploadSource struct {
+	*blobstore.Follower
+	digest oci.Digest // the digest that was sent, which the upload may no longer have
+}
+
+// Digest implements source.
+func (s *uploadSource) Digest() oci.Digest {
+	s.digest = s.Follower.Digest()
+	return s.digest
+}
 
 // Read implements source.
-func (s uploadSource) Read(ctx context.Context, buf []byte) (int, error) {
+func (s *uploadSource) Read(ctx context.Context, buf []byte) (int, error) {
 	ctx, cancel := context.WithTimeout(ctx, clientIdleTimeout)
 	defer cancel()
 	return s.Follower.Read(ctx, buf)
@@ -63,7 +94,7 @@ func (s uploadSource) Read(ctx context.Context, buf []byte) (int, error) {
 // forwardedUploads tracks the uploads being streamed to other servers.
 type forwardedUploads struct {
 	running sync.WaitGroup
-	stored  *lru.Cache[forwardedTo, struct{}] // recent transfers that succeeded
+	stored  *lru.Cache[forwardedTo, receipt] // recent transfers that succeeded
 
 	mu     sync.Mutex
 	closed bool
@@ -74,7 +105,7 @@ type forwardedTo struct{ upload, server string }
 
 func newForwardedUploads() *forwardedUploads {
 	return &forwardedUploads{
-		stored: lru.New[forwardedTo, struct{}](1024, time.Minute),
+		stored: lru.New[forwardedTo, receipt](1024, time.Minute),
 		byID:   make(map[string]*forwardedUpload),
 	}
 }
@@ -121,8 +152,8 @@ func (u *forwardedUploads) start(
 }
 
 // wait blocks until the given upload is no longer being forwarded to the given server, or ctx is done. It reports
-// whether the server has just stored the upload.
-func (u *forwardedUploads) wait(ctx context.Context, id, server string) (isStored bool) {
+// whether the server has just stored the upload, and if so returns its receipt.
+func (u *forwardedUploads) wait(ctx context.Context, id, server string) (_ receipt, isStored bool) {
 	u.mu.Lock()
 	upload := u.byID[id]
 	u.mu.Unlock()
@@ -133,8 +164,7 @@ func (u *forwardedUploads) wait(ctx context.Context, id, server string) (isStore
 		}
 	}
 
-	_, isStored = u.stored.Get(forwardedTo{id, server})
-	return isStored
+	return u.stored.Get(forwardedTo{id, server})
 }
 
 // close cancels all transfers and waits for them to exit. Subsequent calls to start do nothing.

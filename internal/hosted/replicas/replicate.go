@@ -187,11 +187,15 @@ func (r *Replicator) deliver(ctx context.Context, to *server, blob delivery) err
 		return r.peers.keepOne(ctx, to.Member, d)
 	}
 
-	wasForwarded := r.uploads.wait(ctx, blob.upload, to.ID)
-	err = oci.ErrNotFound
-	isWorthAsking := wasForwarded || info.Size >= checkFirstBytes
-	if isWorthAsking && info.MediaType == "" { // always send manifests, to update the media type
+	forwarded, wasForwarded := r.uploads.wait(ctx, blob.upload, to.ID)
+	switch {
+	case info.MediaType != "": // always send manifests, to update the media type
+		err = oci.ErrNotFound
+	case forwarded.confirms(d):
+	case wasForwarded || info.Size >= checkFirstBytes:
 		err = r.peers.keepOne(ctx, to.Member, d)
+	default:
+		err = oci.ErrNotFound
 	}
 	if err == nil && blob.isFresh && !wasForwarded {
 		err = r.peers.verifyReplica(ctx, to.Member, d, info.Size)

@@ -186,6 +186,55 @@ func TestUploadOfSmallBlobIsSentOnce(t *testing.T) {
 	})
 }
 
+// The reply to a forwarded upload confirms the replica, unless it is old or is for another blob.
+func TestUploadReceiptConfirmsReplica(t *testing.T) {
+	for name, c := range map[string]struct {
+		pause       time.Duration
+		isOtherBlob bool
+		wantCalls   int64
+	}{
+		"fresh":      {wantCalls: 0},
+		"old":        {pause: maxReceiptAge, wantCalls: 2},
+		"other blob": {isOtherBlob: true, wantCalls: 2},
+	} {
+		t.Run(name, func(t *testing.T) {
+			withFarm(t, 3, nil, func(t *testing.T, f *farm) {
+				n := f.node("s1")
+				ctx := t.Context()
+				hosted := blobstore.Origin{Hosted: true}
+				data, d := randomBlob(1000)
+				u, err := n.store.StartUpload(oci.Repository{Upstream: "farm.internal", Path: "app"}, oci.SHA256)
+				if err != nil {
+					t.Fatal(err)
+				}
+
+				n.Forward(ctx, u.ID())
+				synctest.Wait()
+				_, err = u.AppendLast(ctx, bytes.NewReader(data))
+				if err := errors.Join(err, u.Commit(ctx, d, hosted)); err != nil {
+					t.Fatal(err)
+				}
+				synctest.Wait()
+
+				time.Sleep(c.pause)
+				if c.isOtherBlob {
+					data, d = randomBlob(2000)
+					if err := n.store.Put(ctx, d, data, hosted); err != nil {
+						t.Fatal(err)
+					}
+				}
+
+				before := f.calls.Load()
+				err = n.Replicate(ctx, d, u.ID())
+				if calls := f.calls.Load() - before; err != nil || calls != c.wantCalls || f.holders(d) != 3 {
+					t.Errorf("Replicate() = %v after %d calls, with %d replicas; want nil after %d, with 3",
+						err, calls, f.holders(d), c.wantCalls)
+				}
+			})
+		})
+	}
+}
+
 func TestUploadCancellationRemovesForwardedData(t *testing.T) {
 	withFarm(t, 2, nil, func(t *testing.T, f *farm) {
 		n := f.node("s1")
