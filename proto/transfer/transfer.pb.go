@@ -12,13 +12,12 @@
 package transferpb
 
 import (
-	reflect "reflect"
-	sync "sync"
-	unsafe "unsafe"
-
 	peers "github.com/pullonce/pullonce/proto/peers"
 	protoreflect "google.golang.org/protobuf/reflect/protoreflect"
 	protoimpl "google.golang.org/protobuf/runtime/protoimpl"
+	reflect "reflect"
+	sync "sync"
+	unsafe "unsafe"
 )
 
 const (
@@ -1582,31 +1581,28 @@ func file_proto_transfer_transfer_proto_rawDescGZIP() []byte {
 	return file_proto_transfer_transfer_proto_rawDescData
 }
 
-var (
-	file_proto_transfer_transfer_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
-	file_proto_transfer_transfer_proto_msgTypes  = make([]protoimpl.MessageInfo, 15)
-	file_proto_transfer_transfer_proto_goTypes   = []any{
-		RangeRequest_Mode(0),    // 0: pullonce.transfer.RangeRequest.Mode
-		PieceReply_Status(0),    // 1: pullonce.transfer.PieceReply.Status
-		(*ListHeader)(nil),      // 2: pullonce.transfer.ListHeader
-		(*Node)(nil),            // 3: pullonce.transfer.Node
-		(*RegisterRequest)(nil), // 4: pullonce.transfer.RegisterRequest
-		(*RegisterReply)(nil),   // 5: pullonce.transfer.RegisterReply
-		(*Progress)(nil),        // 6: pullonce.transfer.Progress
-		(*Haves)(nil),           // 7: pullonce.transfer.Haves
-		(*PieceRequest)(nil),    // 8: pullonce.transfer.PieceRequest
-		(*RangeRequest)(nil),    // 9: pullonce.transfer.RangeRequest
-		(*PieceReply)(nil),      // 10: pullonce.transfer.PieceReply
-		(*ScatterRequest)(nil),  // 11: pullonce.transfer.ScatterRequest
-		(*ScatterReply)(nil),    // 12: pullonce.transfer.ScatterReply
-		(*TakeOverRequest)(nil), // 13: pullonce.transfer.TakeOverRequest
-		(*TakeOverReply)(nil),   // 14: pullonce.transfer.TakeOverReply
-		(*ProbeRequest)(nil),    // 15: pullonce.transfer.ProbeRequest
-		(*ProbeReply)(nil),      // 16: pullonce.transfer.ProbeReply
-		(*peers.Error)(nil),     // 17: pullonce.peers.Error
-	}
-)
-
+var file_proto_transfer_transfer_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
+var file_proto_transfer_transfer_proto_msgTypes = make([]protoimpl.MessageInfo, 15)
+var file_proto_transfer_transfer_proto_goTypes = []any{
+	(RangeRequest_Mode)(0),  // 0: pullonce.transfer.RangeRequest.Mode
+	(PieceReply_Status)(0),  // 1: pullonce.transfer.PieceReply.Status
+	(*ListHeader)(nil),      // 2: pullonce.transfer.ListHeader
+	(*Node)(nil),            // 3: pullonce.transfer.Node
+	(*RegisterRequest)(nil), // 4: pullonce.transfer.RegisterRequest
+	(*RegisterReply)(nil),   // 5: pullonce.transfer.RegisterReply
+	(*Progress)(nil),        // 6: pullonce.transfer.Progress
+	(*Haves)(nil),           // 7: pullonce.transfer.Haves
+	(*PieceRequest)(nil),    // 8: pullonce.transfer.PieceRequest
+	(*RangeRequest)(nil),    // 9: pullonce.transfer.RangeRequest
+	(*PieceReply)(nil),      // 10: pullonce.transfer.PieceReply
+	(*ScatterRequest)(nil),  // 11: pullonce.transfer.ScatterRequest
+	(*ScatterReply)(nil),    // 12: pullonce.transfer.ScatterReply
+	(*TakeOverRequest)(nil), // 13: pullonce.transfer.TakeOverRequest
+	(*TakeOverReply)(nil),   // 14: pullonce.transfer.TakeOverReply
+	(*ProbeRequest)(nil),    // 15: pullonce.transfer.ProbeRequest
+	(*ProbeReply)(nil),      // 16: pullonce.transfer.ProbeReply
+	(*peers.Error)(nil),     // 17: pullonce.peers.Error
+}
 var file_proto_transfer_transfer_proto_depIdxs = []int32{
 	3,  // 0: pullonce.transfer.RegisterRequest.node:type_name -> pullonce.transfer.Node
 	2,  // 1: pullonce.transfer.RegisterRequest.list:type_name -> pullonce.transfer.ListHeader

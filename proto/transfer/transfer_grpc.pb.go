@@ -13,7 +13,6 @@ package transferpb
 
 import (
 	context "context"
-
 	grpc "google.golang.org/grpc"
 	codes "google.golang.org/grpc/codes"
 	status "google.golang.org/grpc/status"
@@ -177,27 +176,21 @@ type UnimplementedTransferServer struct{}
 func (UnimplementedTransferServer) Register(grpc.BidiStreamingServer[RegisterRequest, RegisterReply]) error {
 	return status.Error(codes.Unimplemented, "method Register not implemented")
 }
-
 func (UnimplementedTransferServer) Exchange(grpc.BidiStreamingServer[Haves, Haves]) error {
 	return status.Error(codes.Unimplemented, "method Exchange not implemented")
 }
-
 func (UnimplementedTransferServer) Piece(context.Context, *PieceRequest) (*PieceReply, error) {
 	return nil, status.Error(codes.Unimplemented, "method Piece not implemented")
 }
-
 func (UnimplementedTransferServer) Range(context.Context, *RangeRequest) (*PieceReply, error) {
 	return nil, status.Error(codes.Unimplemented, "method Range not implemented")
 }
-
 func (UnimplementedTransferServer) Scatter(context.Context, *ScatterRequest) (*ScatterReply, error) {
 	return nil, status.Error(codes.Unimplemented, "method Scatter not implemented")
 }
-
 func (UnimplementedTransferServer) TakeOver(context.Context, *TakeOverRequest) (*TakeOverReply, error) {
 	return nil, status.Error(codes.Unimplemented, "method TakeOver not implemented")
 }
-
 func (UnimplementedTransferServer) Probe(context.Context, *ProbeRequest) (*ProbeReply, error) {
 	return nil, status.Error(codes.Unimplemented, "method Probe not implemented")
 }

@@ -72,7 +72,8 @@ type sickFarm struct {
 
 // startSickFarm returns a farm in which every host has pulled an unrelated image, as in a farm that is in use.
 func startSickFarm(t *testing.T, c scale.SickCase) *sickFarm {
-	f := testfarm.Start(t, testfarm.Options{Servers: 3, Agents: c.Hosts - 3, Seed: c.Seed, OnDisk: c.Hosts > 16})
+	isMeasuring := *sickJSON != "" // the benchmark kills this process, and then deletes its temporary directory
+	f := testfarm.Start(t, testfarm.Options{Servers: 3, Agents: c.Hosts - 3, Seed: c.Seed, OnDisk: isMeasuring})
 	s := &sickFarm{SickCase: c, t: t, farm: f}
 	s.image = testfarm.PutImage(t, f, 100+c.Seed, testfarm.AppRepo, tag, c.LayerBytes...)
 	s.owner = f.Owner(oci.MustDigest(s.image.Layers[0].Digest.String()))
