@@ -14,7 +14,7 @@ func TestOnlyFlagSelectsBenchmarks(t *testing.T) {
 	if got := o.chosen(); err != nil || len(got) != 2 || got[0].name != "rollout" || got[1].name != "idle" {
 		t.Errorf("benchmarks selected by -only = %v, %v; want rollout and idle", got, err)
 	}
-	if got, want := len(options{}.chosen()), len(figures())-3; got != want {
+	if got, want := len(options{}.chosen()), len(figures())-4; got != want {
 		t.Errorf("%d benchmarks were selected without -only; want %d, all except the scale benchmarks", got, want)
 	}
 	for _, benchmark := range (options{}).chosen() {

@@ -54,7 +54,7 @@ func TestStatusReportsEngineCoverage(t *testing.T) {
 			},
 			line:    "Podman is set up",
 			kind:    adminapi.WarnEngine,
-			warning: "setup podman --undo",
+			warning: "overrides a block or redirect for docker.io: run sudo p2pctl setup podman",
 		},
 		"unreadable in pod": {
 			hostsDir: fstest.MapFS{"docker.io/hosts.toml": {Mode: fs.ModeDir}}, // even root cannot read a directory
