@@ -30,7 +30,7 @@ type command struct {
 	Node       int      `json:"node"` // index into the farm's nodes
 	Env        []string `json:"env"`
 	Repository string   `json:"repository"`
-	Tag        string   `json:"tag"`
+	Tags       []string `json:"tags"`
 	Sizes      []int64  `json:"sizes"` // of the layers, in bytes
 }
 
@@ -74,12 +74,17 @@ func (c *controller) start(ctx context.Context, q command) (string, error) {
 	return "", c.farm.Settle(ctx)
 }
 
-// publish points a tag to an image with new layers, and returns the image's digest.
+// publish points tags to an image with new layers, and returns the image's digest.
 func (c *controller) publish(_ context.Context, q command) (string, error) {
 	c.published++
 	image, err := images.Random(c.dir, firstSeed+c.published, q.Sizes...)
 	if err != nil {
 		return "", err
 	}
-	return image.Digest.String(), image.AddTo(c.upstream, q.Repository, q.Tag)
+	for _, tag := range q.Tags {
+		if err := image.AddTo(c.upstream, q.Repository, tag); err != nil {
+			return "", err
+		}
+	}
+	return image.Digest.String(), nil
 }

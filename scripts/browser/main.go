@@ -21,6 +21,14 @@ import (
 	"github.com/pullonce/pullonce/test/procfarm"
 )
 
+// settings lets the nodes warm one private repository. Its parameters are the upstream's URL and a password file.
+const settings = `
+upstreams:
+  docker.io:
+    url: %q
+    credentials: [{match: shop/ledger, username: ann, password_file: %q}]
+`
+
 // options holds the values of the flags.
 type options struct {
 	servers, agents int
@@ -62,7 +70,7 @@ func run(ctx context.Context, script string, o options) error {
 		AdminListen: "127.0.0.1:0",
 		PullLimit:   100,
 		Users:       map[string]string{"ann": "secret"},
-		Private:     map[string][]string{"shop/billing": {"ann"}},
+		Private:     map[string][]string{"shop/billing": {"ann"}, "shop/ledger": {"ann"}},
 	})
 	if err != nil {
 		return err
@@ -73,7 +81,9 @@ func run(ctx context.Context, script string, o options) error {
 	if o.programs == "" {
 		program, err = procfarm.Build(ctx, dir)
 	}
-	if err := errors.Join(err, addImages(upstream, dir, o.megabytes*1e6/100)); err != nil {
+	password := filepath.Join(dir, "password")
+	err = errors.Join(err, os.WriteFile(password, []byte("secret"), 0o600), addImages(upstream, dir, o.megabytes*1e6/100))
+	if err != nil {
 		return err
 	}
 
@@ -82,7 +92,7 @@ func run(ctx context.Context, script string, o options) error {
 		Dir:      dir,
 		Nodes:    o.servers,
 		Agents:   o.agents,
-		Upstream: upstream.URL(),
+		Settings: fmt.Sprintf(settings, upstream.URL(), password),
 		Network:  83,
 	})
 	if err != nil {

@@ -30,7 +30,8 @@ var dist embed.FS
 const contentPolicy = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; " +
 	"base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
 
-// maxStreams limits the number of /v1/events clients, so that they cannot exhaust the admin API's connections.
+// maxStreams limits the number of /v1/events clients, so that they cannot exhaust the admin API's connections. It
+// applies to each kind of viewer separately, so that remote viewers cannot lock out the operator.
 const maxStreams = 32
 
 // Images describes the images of the whole farm. rollout.Operator implements it.
@@ -52,7 +53,7 @@ type Deps struct {
 // A Dashboard serves the pages and events of one node.
 type Dashboard struct {
 	deps    Deps
-	streams chan struct{} // semaphore
+	streams map[viewer]chan struct{} // semaphores
 	closed  chan struct{}
 	closing sync.Once
 
@@ -69,8 +70,12 @@ type Dashboard struct {
 // New returns a Dashboard.
 func New(deps Deps) *Dashboard {
 	return &Dashboard{
-		deps:     deps,
-		streams:  make(chan struct{}, maxStreams),
+		deps: deps,
+		streams: map[viewer]chan struct{}{
+			remoteViewer:   make(chan struct{}, maxStreams),
+			localViewer:    make(chan struct{}, maxStreams),
+			operatorViewer: make(chan struct{}, maxStreams),
+		},
 		closed:   make(chan struct{}),
 		swarms:   lru.New[oci.Image, *cachedSwarm](maxStreams, time.Hour),
 		isPublic: lru.New[oci.Image, bool](imageapi.MaxListed, time.Minute),

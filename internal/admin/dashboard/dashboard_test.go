@@ -102,13 +102,17 @@ func serveDashboard(f *farm, lifetime time.Duration) (http.Handler, *dashboard.D
 // A recorder is a ResponseRecorder that can also record a WebSocket.
 type recorder struct {
 	*httptest.ResponseRecorder
-	disconnects bool // the client disconnects after the handshake
+	disconnects bool   // the client disconnects after the handshake
+	sends       string // what the client sends after the handshake
 	copying     sync.WaitGroup
 }
 
 func (r *recorder) Hijack() (net.Conn, *bufio.ReadWriter, error) {
 	r.Code = http.StatusSwitchingProtocols
 	client, server := net.Pipe()
+	if r.sends != "" {
+		r.copying.Go(func() { _, _ = io.WriteString(client, r.sends) })
+	}
 	r.copying.Go(func() {
 		defer func() { _ = client.Close() }()
 		if r.disconnects {
@@ -203,6 +207,41 @@ func TestEventStreamLimitsClientsAndSharesResults(t *testing.T) {
 		clients.Wait()
 		if got := f.listCalls.Load(); got != 3 {
 			t.Errorf("List was called %d times in 25s; want 3", got)
+		}
+	})
+}
+
+func TestRemoteViewersDoNotLockOutLocalClients(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		api := serve(&farm{}, time.Second)
+
+		var clients sync.WaitGroup
+		defer clients.Wait()
+		for range 32 {
+			clients.Go(func() { events(api, subscription("192.0.2.1:1", "")) })
+		}
+		synctest.Wait()
+
+		for _, secret := range []string{"", token} {
+			clients.Go(func() {
+				if w := events(api, subscription(local, secret)); w.Code != http.StatusSwitchingProtocols {
+					t.Errorf("local client with the token %q got status %d; want 101", secret, w.Code)
+				}
+			})
+		}
+	})
+}
+
+func TestEventStreamAnswersCloseFrame(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const closeFrame, answer = "\x88\x80mask", "\x88\x02\x03\xe8"
+		w := &recorder{ResponseRecorder: httptest.NewRecorder(), sends: closeFrame}
+		began := time.Now()
+		serve(&farm{}, time.Hour).ServeHTTP(w, subscription(local, ""))
+		w.copying.Wait()
+
+		if got := w.Body.String(); !strings.HasSuffix(got, answer) || time.Since(began) > 0 {
+			t.Errorf("the client received %q after %v; want a Close frame immediately", got, time.Since(began))
 		}
 	})
 }

@@ -20,6 +20,8 @@ const (
 	protocol = "pullonce"
 	// writeTimeout is how long a client may take to receive an event.
 	writeTimeout = 30 * time.Second
+	// closeTimeout is how long a client may take to receive the Close frame.
+	closeTimeout = time.Second
 )
 
 // An event is one WebSocket message.
@@ -38,19 +40,22 @@ const (
 	operatorViewer               // all images
 )
 
+func viewerOf(r *http.Request, operator bool) viewer {
+	if operator {
+		return operatorViewer
+	}
+	if from, err := netip.ParseAddrPort(r.RemoteAddr); err == nil && from.Addr().IsLoopback() {
+		return localViewer
+	}
+	return remoteViewer
+}
+
 // A topic produces one type of event. It returns the event's data and the time to wait before the next event.
 type topic func(context.Context) (data any, next time.Duration, err error)
 
 // topics returns the topics that r subscribes to, keyed by event name. "status" is always included, whereas "images"
 // and "swarm" are selected by query parameters.
-func (d *Dashboard) topics(r *http.Request, operator bool) map[string]topic {
-	who := remoteViewer
-	if operator {
-		who = operatorViewer
-	} else if from, err := netip.ParseAddrPort(r.RemoteAddr); err == nil && from.Addr().IsLoopback() {
-		who = localViewer
-	}
-
+func (d *Dashboard) topics(r *http.Request, who viewer) map[string]topic {
 	topics := map[string]topic{"status": func(ctx context.Context) (any, time.Duration, error) {
 		return d.farmStatus(ctx)
 	}}
@@ -72,9 +77,10 @@ func (d *Dashboard) topics(r *http.Request, operator bool) map[string]topic {
 // A browser does not tell a page why its WebSocket was rejected. An ordinary request therefore undergoes the same
 // checks, and gets an empty response if it passes them.
 func (d *Dashboard) serveEvents(w http.ResponseWriter, r *http.Request, operator bool) error {
+	who := viewerOf(r, operator)
 	select {
-	case d.streams <- struct{}{}:
-		defer func() { <-d.streams }()
+	case d.streams[who] <- struct{}{}:
+		defer func() { <-d.streams[who] }()
 	default:
 		return &adminapi.Error{
 			Status:  http.StatusServiceUnavailable,
@@ -89,7 +95,7 @@ func (d *Dashboard) serveEvents(w http.ResponseWriter, r *http.Request, operator
 
 	websocket.Server{
 		Handshake: selectProtocol,
-		Handler:   func(conn *websocket.Conn) { d.stream(r.Context(), conn, d.topics(r, operator)) },
+		Handler:   func(conn *websocket.Conn) { d.stream(r.Context(), conn, d.topics(r, who)) },
 	}.ServeHTTP(w, r)
 	return nil
 }
@@ -120,9 +126,9 @@ func (d *Dashboard) stream(ctx context.Context, conn *websocket.Conn, topics map
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 
-	defer func() { _ = conn.SetDeadline(time.Now()) }() // interrupts the read below
+	defer sendClose(conn) // interrupts the read below
 	group.Go(func() {
-		_, _ = conn.Read(make([]byte, 1)) // clients send nothing until they disconnect
+		_, _ = conn.Read(make([]byte, 1)) // clients send nothing but a Close frame
 		cancel()
 	})
 
@@ -145,6 +151,12 @@ func (d *Dashboard) stream(ctx context.Context, conn *websocket.Conn, topics map
 			return
 		}
 	}
+}
+
+// sendClose sends a Close frame and closes conn. A browser keeps its connection open until it receives that frame.
+func sendClose(conn *websocket.Conn) {
+	_ = conn.SetWriteDeadline(time.Now().Add(closeTimeout))
+	_ = conn.Close()
 }
 
 // poll sends the topic's result to the events channel whenever it has expired or its revision has ended, until done

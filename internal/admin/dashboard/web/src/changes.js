@@ -2,6 +2,7 @@
 // Sends the operator's changes to the node, and reports their progress and results.
 import { signal } from '@preact/signals';
 import { html } from 'htm/preact';
+import { useLayoutEffect, useRef } from 'preact/hooks';
 import { someOf } from './format.js';
 import { nodeTime } from './socket.js';
 import { hostName, offline, request, status, token } from './state.js';
@@ -121,13 +122,38 @@ export function ServerOnly({ action }) {
   return html`<p class="muted">This host is an agent. To ${action}, open the dashboard on a server.</p>`;
 }
 
+/**
+ * Keeps the focused control above the notices, which stick to the bottom of the window.
+ * @param {HTMLElement} box
+ */
+function uncoverFocus(box) {
+  const { top, height } = box.getBoundingClientRect();
+  document.documentElement.style.scrollPaddingBottom = `${height}px`;
+
+  const focused = document.activeElement;
+  if (!focused?.matches('a, button, input, select') || box.contains(focused)) {
+    return;
+  }
+  const control = focused.getBoundingClientRect();
+  if (control.bottom > top && control.top < innerHeight) {
+    focused.scrollIntoView({ block: 'nearest' });
+  }
+}
+
 export function Notices() {
+  const box = useRef(/** @type {HTMLElement | null} */ (null));
+  useLayoutEffect(() => {
+    if (box.current) {
+      uncoverFocus(box.current);
+    }
+  });
+
   /** @param {Notice} notice */
   const close = notice => {
     notices.value = notices.value.filter(other => other !== notice);
   };
   return html`
-    <div role="status" class="notice">
+    <div ref=${box} role="status" class="notice">
       ${notices.value.map(notice => html`
         <p key=${notice.subject} class="card row">
           ${notice.text}<button onClick=${() => close(notice)}>Close</button>

@@ -6,16 +6,20 @@ import { ImageBadges, Rules, searchText } from './imagestate.js';
 import { DrainButton, DrainStatus, Reboot } from './maintenance.js';
 import { served } from './model.js';
 import { Badge, Bar, Card, Empty, HostLink, Pending, Stat, Table, prose } from './parts.js';
-import { byName, hostName, images, link, params, status, useDocument } from './state.js';
+import { byName, hostName, images, link, offline, params, status, useDocument } from './state.js';
 
-const stateOf = m => (m.node?.drain?.drained ? 'drained' : (m.node?.state ?? (m.state === 'gone' ? 'gone' : 'no response')));
+const stateOf = m => m.node?.state ?? (m.state === 'gone' ? 'gone' : 'no response');
 const roleOf = m => (m.server ? 'server' : 'agent');
-const State = ({ member }) => html`<${Badge} tone=${{ active: 'good', gone: 'bad', 'no response': 'bad' }[stateOf(member)] ?? 'warn'}>${stateOf(member)}<//>`;
+const voterState = v => (!v.alive ? 'no response' : v.problem ? 'cannot write' : 'up');
+const tones = { active: 'good', up: 'good', gone: 'bad', 'no response': 'bad', 'cannot write': 'bad' };
+
+// State shows a state of a host or voter, in the words of p2pctl.
+const State = ({ of }) => (offline.value ? html`<${Badge}>unknown<//>` : html`<${Badge} tone=${tones[of] ?? 'warn'}>${of}<//>`);
 
 function Host({ member: m }) {
   const n = m.node;
   return html`
-    <div class="row"><div class="row"><h1>${hostName(m.id)}</h1><${State} member=${m} />
+    <div class="row"><div class="row"><h1>${hostName(m.id)}</h1><${State} of=${stateOf(m)} />
       <${DrainButton} member=${m} />
       ${m.state === 'gone' && html`<${Change} verb="Forget" what=${hostName(m.id)} path="nodes/remove?${new URLSearchParams({ id: m.id })}" />`}</div>
       <a href=${link('pulls', { node: m.id })}>View pulls on this host</a></div>
@@ -50,10 +54,10 @@ export function Hosts() {
   const rank = m => [!m.node, of(m).some(w => w.degrades), stateOf(m) !== 'active', of(m).length > 0, m.server, true].indexOf(true);
   const rows = [...s.members].sort((a, b) => rank(a) - rank(b) || b.server - a.server || byName(a, b));
   const text = m => `${m.id} ${m.name} ${roleOf(m)} ${m.zone} ${m.peer_address} ${m.version} ${stateOf(m)} ${kindsOf(m)}`;
-  return html`<h1>Hosts</h1>${rows.length > 12 && html`<${Census} members=${rows} warned=${rows.filter(m => m.node && of(m).some(w => w.degrades)).length} />`}
+  return html`<h1>Hosts</h1>${rows.length > 12 && !offline.value && html`<${Census} members=${rows} warned=${rows.filter(m => m.node && of(m).some(w => w.degrades)).length} />`}
   <${Card}><${Table} rows=${rows} text=${text} columns=${{
     Host: m => html`<${HostLink} id=${m.id} /> <small>${m.zone}</small>`, Role: roleOf,
-    State: m => html`<div class="tags"><${State} member=${m} />
+    State: m => html`<div class="tags"><${State} of=${stateOf(m)} />
       ${m.node && kindsOf(m) && html`<${Badge} tone=${of(m).some(w => w.degrades) ? 'bad' : 'warn'}>${kindsOf(m)}<//>`}</div>`,
     Address: m => m.peer_address,
     Cache: ifResponded(({ store }) => html`${bytes(store.bytes)}${store.max_bytes > 0 && html` <small>of ${bytes(store.budget_bytes)}</small>
@@ -96,8 +100,8 @@ export function Catalog() {
       <${Stat} label="Under-replicated blobs" value=${hosted?.underreplicated_blobs ?? 0}
         note="${hosted?.at_risk_blobs ?? 0} with one replica, ${hosted?.lost ?? 0} with none" /></div>
     <${Card} title="Voters"><${Table} rows=${c.voters} text=${v => `${v.node}${v.replica} ${v.name}`} columns=${{
-      Host: v => html`<${HostLink} id=${v.node} /> <small>${v.zone}</small>`, Role: v => (v.leader ? 'leader' : 'follower'),
-      State: v => html`<${Badge} tone=${v.alive && !v.problem ? 'good' : 'bad'}>${v.alive ? v.problem || 'alive' : 'no response'}<//>`,
+      Host: v => html`<${HostLink} id=${v.node} /> <small>${v.zone}</small>`, Role: v => (v.leader ? 'leader' : 'voter'),
+      State: v => html`<${State} of=${voterState(v)} /> <small>${v.problem}</small>`,
       'Log entries behind': v => (v.lag_entries < 0 ? 'unknown' : v.lag_entries),
     }} /><//>`;
 }

@@ -39,7 +39,8 @@ async function followDrain(id, drain, report) {
   if (drain.failed) {
     return `failed: ${drain.summary}`;
   }
-  return `${drain.drained ? 'done' : 'cancelled'}: ${drain.summary}`;
+  // A notice never changes, so only DrainStatus reports whether the host can be shut down.
+  return drain.drained ? 'done' : 'cancelled';
 }
 
 /** @param {{ member: Member }} props */

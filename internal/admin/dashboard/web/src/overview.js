@@ -39,16 +39,17 @@ export function Overview() {
   const s = status.value, { total, since } = s.savings, [, pulled, fetched] = rates.value.at(-1) ?? [];
   const [quota] = s.members.map(m => m.node?.upstream.upstreams?.['docker.io']).filter(u => u?.rate_limit > 0 && u.rate_remaining >= 0)
     .sort((a, b) => a.rate_remaining - b.rate_remaining);
-  const most = Math.max(total.served_bytes, total.upstream_bytes);
+  const most = Math.max(total.served_bytes, total.upstream_bytes), toEngines = served(s.totals);
+  const pullers = s.members.filter(m => m.node?.savings.total.served_bytes > 0).length;
   return html`
     <div><h1 class="health ${offline.value ? 'wait' : s.degraded ? 'bad' : 'good'}">${offline.value ? "The farm's health is unknown." : prose(s.verdict)}</h1>
-      <p class="muted">${s.totals.answered} of ${count(s.totals.members, 'host')} responding · ${bytes(s.totals.bytes)} cached
+      <p class="muted">${!offline.value && `${s.totals.answered} of ${count(s.totals.members, 'host')} responding · `}${bytes(s.totals.bytes)} cached
         ${s.warnings.length > 0 && html` · <a href="#alarms">${s.problems}</a>`}</p></div>
     ${s.coverage && html`<${Card} title="Which pulls use the farm"><div>${s.coverage.map(line => html`<p>${line}</p>`)}</div><//>`}
     <div class="stats">
       <${Stat} label="Total traffic saved" value=${bytes(s.saved_total)} note=${since && `since ${clock(since)}`} />
       <${Stat} label="Traffic saved today" value=${bytes(s.saved_today)} note="since 00:00 UTC" />
-      <${Stat} label="Served from within the farm" value=${most ? percent(s.saved_total / most) : '–'} note="of the data pulled through Pullonce" />
+      <${Stat} label="Served from within the farm" value=${toEngines ? percent((toEngines - s.totals.served.upstream.bytes) / toEngines) : '–'} note="of the data served since the nodes started" />
       <${Stat} label="Docker Hub quota" value=${quota?.rate_remaining ?? '–'} note=${quota ? `of ${quota.rate_limit} pulls left` : 'no limit reported'} />
     </div>
     <div class="pair">
@@ -57,11 +58,11 @@ export function Overview() {
         <${Amount} label="With Pullonce" tone="upstream" value=${total.upstream_bytes} total=${most} />
         <p class="muted">${scope}</p>
         ${!most && html`<p class="muted">No images have been pulled yet. Run <code>p2pctl setup docker</code>, then pull an image.</p>`}
-        ${most > 0 && !s.saved_total && html`<p class="muted">Savings begin when a second host pulls the same image.</p>`}
+        ${most > 0 && !s.saved_total && html`<p class="muted">${pullers < 2 ? 'Savings begin when a second host pulls the same image.' : 'So far, the farm has downloaded at least as much as the engines have pulled.'}</p>`}
       <//>
       <${Card} title="Data served to engines, by source" aside=${html`<small>since the nodes started</small>`}>
         ${Object.entries({ disk: 'Local cache, including prefetched layers', peer: 'Other hosts', upstream: 'Upstream, downloaded on demand' }).map(([source, label]) => html`
-          <${Amount} label=${label} tone=${source} value=${s.totals.served[source].bytes} total=${served(s.totals)} />`)}
+          <${Amount} label=${label} tone=${source} value=${s.totals.served[source].bytes} total=${toEngines} />`)}
         <p class="muted">${scope} Total internet traffic can exceed the upstream amount shown here, because hosts also prefetch layers and download them for other hosts.</p>
       <//>
     </div>

@@ -7,6 +7,8 @@ import { byName, hostName, link, params, status, token, useDocument } from './st
 const sources = { disk: 'local cache', peer: 'other hosts', upstream: 'upstream' };
 const nameOf = pull => shortName(pull.image) || 'name hidden';
 const sizeOf = pull => sum(Object.values(pull.bytes));
+const origins = pull => Object.entries({ disk: 'the local cache', peer: 'other hosts', upstream: 'the upstream' })
+  .filter(([source]) => pull.bytes[source] > 0).map(([source, name]) => `${bytes(pull.bytes[source])} from ${name}`).join(', ');
 const seconds = s => (s < 1 ? `${Math.round(1000 * s)} ms` : `${s.toFixed(1)} s`);
 const Result = ({ of }) => html`<${Badge} tone=${{ ok: 'good', running: 'peer', cancelled: 'warn' }[of.result] ?? 'bad'}>${of.result}<//>`;
 
@@ -40,7 +42,7 @@ export function Pulls() {
       <${Card} title="Recent pulls" aside=${html`<${Legend} items=${sources} />`}><${Table} rows=${response.pulls} text=${p => `${p.id} ${p.image}`} columns=${{
         Image: p => html`<a href=${link('pulls', { node, id: p.id })}>${nameOf(p)}</a>`, Result: p => html`<${Result} of=${p} />`,
         Started: p => ago(p.started, s.collected_at), Took: p => seconds(p.seconds), Engine: p => p.engine,
-        Size: p => html`${bytes(sizeOf(p))}<${Bar} parts=${p.bytes} total=${sizeOf(p)} />`,
+        Size: p => html`${bytes(sizeOf(p))}<${Bar} parts=${p.bytes} total=${sizeOf(p)} /><small>${origins(p)}</small>`,
       }} /><//>`}
     ${!token.value && response?.pulls?.some(p => !p.image) && html`<p class="muted">A locked page shows only the names of images that are known to be public.</p>`}`;
 }

@@ -1,15 +1,13 @@
 // Compares the dashboard with the output of p2pctl. The tests share a farm of three servers and two agents.
 import assert from 'node:assert/strict';
 import test from 'node:test';
-import { eventually, nodes, setRate } from '../farm.js';
+import { eventually, nodes, pull, setRate } from '../farm.js';
 import {
   addFault, button, card, clearFaults, farmStatus, memberOf, open, openUnlocked, p2pctl, publish, restartNode, row,
-  short, shows, startNode, stat, stopNode, tryP2pctl,
+  short, shows, startNode, stat, stopNode, tryP2pctl, warm,
 } from './tools.js';
 
 const MiB = 2 ** 20;
-
-const warm = (...args) => p2pctl('warm', '--wait', '100%', ...args);
 
 /** Returns the text "N of M" for the number of hosts that have an image, according to p2pctl image inspect. */
 async function readyHosts(name) {
@@ -34,6 +32,33 @@ test('savings are never negative', async () => {
   await shows(card(page, 'Internet traffic'), 'MiB');
   assert.equal(await stat(page, 'Total traffic saved').locator('b').innerText(), total);
   assert.equal(await stat(page, 'Traffic saved today').locator('b').innerText(), today);
+});
+
+test('the share served from within the farm does not depend on the savings', async () => {
+  await pull(nodes.slice(0, 2), 'library/redis', '8');
+  await pull(nodes.slice(0, 2), 'library/redis', '8');
+  const { served } = (await farmStatus()).totals;
+  const within = served.disk.bytes + served.peer.bytes;
+  const share = Math.floor((100 * within) / (within + served.upstream.bytes));
+  assert(share >= 50, `${share}% came from the caches and peers`);
+
+  const page = await open('overview');
+  await shows(stat(page, 'Served from within the farm').locator('b'), `${share}%`);
+  assert.equal(await stat(page, 'Total traffic saved').locator('b').innerText(), '0 B');
+  assert.doesNotMatch(await page.locator('main').innerText(), /second host/);
+
+  await page.goto('/#pulls');
+  await shows(page.locator('tbody tr').first(), 'MiB from the local cache');
+});
+
+test('voters have the roles and states of p2pctl catalog status', async () => {
+  const lines = (await p2pctl('catalog', 'status')).split('\n');
+  const page = await open('catalog');
+  for (const { name } of nodes.slice(0, 3)) {
+    const [, role, state] = lines.find(line => line.includes(name) && /  up\b/.test(line)).match(/  (leader|voter) +(up)/);
+    await shows(row(page, name).locator('[data-label=Role]'), role);
+    await shows(row(page, name).locator('[data-label=State]'), state);
+  }
 });
 
 test('the latest deployment is shown, also after a reload', async () => {
@@ -158,9 +183,14 @@ for (const [when, { fault, flags }] of Object.entries(failures)) {
 test('a drained server is safe to reboot, and the other servers are not', async t => {
   const [drained, other] = [await memberOf(1), await memberOf(2)];
   t.after(() => p2pctl('node', 'drain', '--cancel', drained.name));
+  const page = await openUnlocked(`hosts?id=${drained.id}`);
+  await button(page, `Drain ${drained.name}`).click();
+  await shows(page.getByRole('status'), 'done');
+  assert.doesNotMatch(await page.getByRole('status').innerText(), /shut down/, 'a notice outlasts this verdict');
   const verdict = (await p2pctl('node', 'drain', drained.name)).trim();
 
-  const page = await open(`hosts?id=${drained.id}`);
+  assert.match(await p2pctl('status'), new RegExp(`${drained.name} .* draining`));
+  await shows(page.locator('h1 + .badge'), 'draining');
   await shows(card(page, 'If you reboot this host'), 'It is safe to reboot');
   await shows(page.locator('main'), verdict);
   await shows((await open(`hosts?id=${drained.id}`, nodes.at(-1))).locator('main'), verdict);

@@ -85,6 +85,31 @@ test('the filter searches names and states', async () => {
     await eventually(async () => assert.equal(await page.locator('tbody tr').count(), matches, text));
   }
   await shows(page.locator('main'), 'Nothing matches');
+
+  await page.getByLabel('Filter').fill('filter pinned');
+  await row(page, 'filter/app7').getByRole('link').click();
+  await shows(page.locator('h1'), 'filter/app7');
+  await page.goBack();
+  await eventually(async () => assert.equal(await page.getByLabel('Filter').inputValue(), 'filter pinned'));
+  assert.equal(await page.locator('tbody tr').count(), 1);
+});
+
+test('a notice does not cover the focused control', async () => {
+  const page = await openUnlocked('images');
+  await page.setViewportSize({ width: 900, height: 400 });
+  const pin = button(page, 'Pin docker.io/filter/app9:1');
+  await pin.evaluate(element => element.scrollIntoView({ block: 'end' }));
+  await pin.press('Enter');
+  await shows(page.getByRole('status'), 'done');
+
+  const isFocusVisible = () => {
+    const { x, y, width, height } = document.activeElement.getBoundingClientRect();
+    return document.activeElement.contains(document.elementFromPoint(x + width / 2, y + height / 2));
+  };
+  for (let presses = 0; presses < 8; presses++) {
+    assert(await page.evaluate(isFocusVisible), `the focus is covered after ${presses} presses of Tab`);
+    await page.keyboard.press('Tab');
+  }
 });
 
 test('a disconnected page gives no verdict, and unlocking requires admin.token_file', async () => {
@@ -95,6 +120,13 @@ test('a disconnected page gives no verdict, and unlocking requires admin.token_f
     await shows(page.locator('main [role=alert]'), 'the node is not responding');
     await shows(page.locator('h1'), 'unknown');
     assert.equal(await page.locator('.health.good').count(), 0);
+    assert.doesNotMatch(await page.locator('main').innerText(), /hosts responding/);
+
+    for (const title of ['Hosts', 'Images', 'Deployment', 'Pulls', 'Catalog']) {
+      await page.getByRole('link', { name: title, exact: true }).click();
+      await shows(page.locator('h1'), title);
+      assert.doesNotMatch(await page.locator('main').innerText(), /Loading|active/, title);
+    }
   } finally {
     await startNode(AGENT, 'P2PD_ADMIN_TOKEN_FILE=');
   }

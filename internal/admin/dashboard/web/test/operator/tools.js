@@ -32,6 +32,8 @@ export function p2pctl(...args) {
   });
 }
 
+export const warm = (...args) => p2pctl('warm', '--wait', '100%', ...args);
+
 export async function farmStatus() {
   return JSON.parse(await p2pctl('status', '-o', 'json'));
 }
@@ -57,8 +59,10 @@ export async function restartNode(node, ...env) {
   await startNode(node, ...env);
 }
 
-/** Points a tag at the upstream to a new image with layers of these sizes, and returns its digest. */
-export const publish = (repository, tag, ...sizes) => send('POST', `${control}/publish`, { repository, tag, sizes });
+/** Points one or more tags at the upstream to a new image with layers of these sizes, and returns its digest. */
+export function publish(repository, tags, ...sizes) {
+  return send('POST', `${control}/publish`, { repository, tags: [tags].flat(), sizes });
+}
 
 /** Publishes an image, pulls it on the first node, and returns the name of its tag. */
 export async function cacheImage(repository) {
