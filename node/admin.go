@@ -113,6 +113,7 @@ func (n *Node) openAdmin(ctx context.Context) error {
 		return err
 	}
 	cfg.Token = token
+	cfg.Name = n.cfg.Name
 	cfg.Audit = n.audit
 
 	pages := dashboard.New(dashboard.Deps{Farm: adminBackend{n}, Images: n.operator, IsPublic: n.isPublicImage})

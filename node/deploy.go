@@ -19,6 +19,7 @@ import (
 // authenticate with passwords, so the API requires TLS (ADR 36).
 func (n *Node) withDeployAPI(registry http.Handler) http.Handler {
 	cfg := adminserver.Default()
+	cfg.Name = n.cfg.Name
 	cfg.Audit = n.audit
 	cfg.Deployers = adminBackend{n}
 	api := adminserver.New(cfg, adminBackend{n}, nil, n.log)

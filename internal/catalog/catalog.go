@@ -30,6 +30,7 @@ type Catalog struct {
 	local   *localReplica
 	voters  *voterManager // active while this node is the leader
 	outage  *outage       // makes requests fail fast while there is no quorum
+	pending *pendingEvents
 	pollNow chan struct{} // signaled when a request needs to know which voters are reachable
 
 	observer    Observer // set by Run before this node can become the leader
@@ -87,6 +88,11 @@ func Open(cfg Config, deps Deps, log *slog.Logger) (*Catalog, error) {
 	}
 	deps.clocks = &clocks{own: cfg.now, readings: map[string]clockReading{}}
 
+	pending, err := openPending(cfg.Dir)
+	if err != nil {
+		log.Error("cannot read the pending events", slog.Any("error", err))
+	}
+
 	ms := &members{cfg: cfg, deps: deps, replies: map[string]cachedReply{}}
 	l := newLocalReplica(cfg, deps, log, id, ms.confirm)
 	c := &Catalog{
@@ -105,6 +111,7 @@ func Open(cfg Config, deps Deps, log *slog.Logger) (*Catalog, error) {
 			due:     make(chan struct{}, 1),
 		},
 		outage:  openOutage(cfg.Dir),
+		pending: pending,
 		pollNow: make(chan struct{}, 1),
 	}
 	c.Reader = c.query
@@ -142,6 +149,9 @@ func (c *Catalog) Run(ctx context.Context, observer Observer) error {
 		group.Go(func() error { return c.voters.run(ctx) })
 		group.Go(func() error { return c.becomeReady(ctx) })
 		group.Go(func() error { return c.announce(ctx) })
+		group.Go(func() error { return c.tendEvents(ctx) })
+		group.Go(func() error { return c.sendPending(ctx) })
+		group.Go(func() error { return c.savePending(ctx) })
 	}
 	err := errors.Join(group.Wait(), c.Close())
 

@@ -33,11 +33,12 @@ func (c *Catalog) Apply(ctx context.Context, creds auth.Credential, action Actio
 		return Result{}, err
 	}
 
-	user := c.userOf(ctx, creds, action)
+	do, event := state.Split(action)
+	user := c.userOf(ctx, creds, do)
 	began := time.Now()
 
 	var result Result
-	var raw []byte
+	lacksEvent := false // the leader predates events
 	err := c.atLeader(ctx, func(ctx context.Context, r *replica) error {
 		var err error
 		if result, err = r.applyChecked(ctx, command, c.check); err == nil {
@@ -45,22 +46,24 @@ func (c *Catalog) Apply(ctx context.Context, creds auth.Credential, action Actio
 		}
 		return err
 	}, func(ctx context.Context, client catalogpb.CatalogClient, catalog string) (*catalogpb.Redirect, error) {
-		if raw == nil {
-			raw = command.Marshal()
-		}
-
-		reply, err := client.Apply(ctx, &catalogpb.ApplyRequest{Catalog: catalog, Command: raw, User: user})
+		entry := command.Entry()
+		reply, err := client.Apply(ctx,
+			&catalogpb.ApplyRequest{Catalog: catalog, Command: entry.Data, Event: entry.Extensions, User: user})
 		if err != nil {
 			return nil, fmt.Errorf("%w: %w", ErrUncertain, err)
 		}
 
 		if reply.GetRedirect() == nil {
 			result, err = state.UnmarshalResult(reply.GetResult())
+			lacksEvent = event != nil && !reply.GetEvents()
 		}
 		return reply.GetRedirect(), err
 	})
 
 	c.metrics.observe(kindWrite, began, err)
+	if lacksEvent && err == nil && result.Err == nil {
+		c.record(ctx, *event)
+	}
 	return result, err
 }
 
@@ -260,7 +263,7 @@ func (s *server) Apply(ctx context.Context, p *catalogpb.ApplyRequest) (*catalog
 		return &catalogpb.ApplyReply{Redirect: c.redirectOf(err)}, nil
 	}
 
-	command, err := state.UnmarshalCommand(p.GetCommand())
+	command, err := state.ReadEntry(p.GetCommand(), p.GetEvent())
 	if err != nil {
 		return &catalogpb.ApplyReply{Result: Result{Err: err}.Marshal()}, nil
 	}
@@ -273,5 +276,5 @@ func (s *server) Apply(ctx context.Context, p *catalogpb.ApplyRequest) (*catalog
 
 	caller, _ := peerid.From(ctx)
 	c.observeWrite(ctx, caller, p.GetUser(), command.Do, result)
-	return &catalogpb.ApplyReply{Result: result.Marshal()}, nil
+	return &catalogpb.ApplyReply{Result: result.Marshal(), Events: true}, nil
 }

@@ -348,12 +348,13 @@ func (r *replica) applyChecked(ctx context.Context, c Command, check func(View, 
 		return Result{}, errNotLeader
 	}
 
+	do, _ := state.Split(c.Do)
 	r.appending.RLock()
-	if rejection := check(r.machine.View(), c.Do); rejection != nil {
+	if rejection := check(r.machine.View(), do); rejection != nil {
 		r.appending.RUnlock()
 		return Result{Err: rejection}, nil
 	}
-	future := r.raft.Apply(c.Marshal(), r.cfg.CallTimeout)
+	future := r.raft.ApplyLog(c.Entry(), r.cfg.CallTimeout)
 	r.appending.RUnlock()
 
 	err, waited := r.await(ctx, future)

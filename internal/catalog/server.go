@@ -34,6 +34,7 @@ func (c *Catalog) hello() *catalogpb.HelloReply {
 		Stopping: c.stopping.Load(),
 		Draining: c.members.isDraining(),
 		Lost:     c.lost.Load(),
+		Events:   true,
 	}
 	if r == nil || r.isEmpty() {
 		reply.Founder = c.founder()

@@ -7,6 +7,7 @@ import (
 	"github.com/hashicorp/raft"
 
 	"github.com/pullonce/pullonce/internal/auth"
+	"github.com/pullonce/pullonce/internal/catalog/state"
 	"github.com/pullonce/pullonce/internal/oci"
 	catalogpb "github.com/pullonce/pullonce/proto/catalog"
 )
@@ -35,6 +36,7 @@ func (c *Catalog) check(v View, action Action) error {
 
 // observeWrite notifies the Observer if action stored a manifest or a tag. node is the member that received the push.
 func (c *Catalog) observeWrite(ctx context.Context, node, user string, action Action, result Result) {
+	action, _ = state.Split(action)
 	if tag, ok := action.(PutTag); ok {
 		action = PutManifest{
 			Repository: tag.Repository,
@@ -154,7 +156,7 @@ func (r *replica) appendLocked(ctx context.Context, decide func(View) ([]Action,
 		if r.raft.CurrentTerm() != term { // another leader may have written meanwhile
 			return nil, ErrUncertain
 		}
-		futures = append(futures, r.raft.Apply(Command{Time: now, Do: do}.Marshal(), 0))
+		futures = append(futures, r.raft.ApplyLog(Command{Time: now, Do: do}.Entry(), 0))
 	}
 
 	return futures, nil

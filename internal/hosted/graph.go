@@ -99,7 +99,7 @@ func (g *graph) addRunning(v catalog.View) {
 		}
 	}
 
-	for s := range v.Settings(state.RunningKeys, "") {
+	for s := range v.Running() {
 		add(digestInKey(s.Key))
 	}
 }

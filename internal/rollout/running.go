@@ -33,7 +33,7 @@ func (r runningImage) key() string { return state.RunningKeys + r.image.String()
 // runningImages returns all runningImage records with their expiry times.
 func runningImages(v catalog.View) map[runningImage]time.Time {
 	all := map[runningImage]time.Time{}
-	for s := range v.Settings(state.RunningKeys, "") {
+	for s := range v.Running() {
 		name, platform, _ := strings.Cut(strings.TrimPrefix(s.Key, state.RunningKeys), " ")
 		image, nameErr := oci.ParseImage(name)
 		until, timeErr := time.Parse(time.RFC3339, string(s.Value))

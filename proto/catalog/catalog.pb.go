@@ -378,6 +378,7 @@ type HelloReply struct {
 	Catalog  string                 `protobuf:"bytes,5,opt,name=catalog,proto3" json:"catalog,omitempty"` // ID of the server's catalog; empty if none
 	Lost     bool                   `protobuf:"varint,18,opt,name=lost,proto3" json:"lost,omitempty"`     // a catalog that contained user data no longer exists on any server
 	Time     int64                  `protobuf:"varint,19,opt,name=time,proto3" json:"time,omitempty"`     // the server's clock, in Unix nanoseconds; 0 if unknown
+	Events   bool                   `protobuf:"varint,21,opt,name=events,proto3" json:"events,omitempty"` // the server stores the events that are attached to commands
 	// The other fields describe the server's replica.
 	Raft     string    `protobuf:"bytes,6,opt,name=raft,proto3" json:"raft,omitempty"`       // the replica's name in Raft
 	Leader   string    `protobuf:"bytes,7,opt,name=leader,proto3" json:"leader,omitempty"`   // node ID; empty if unknown
@@ -474,6 +475,13 @@ func (x *HelloReply) GetTime() int64 {
 		return x.Time
 	}
 	return 0
+}
+
+func (x *HelloReply) GetEvents() bool {
+	if x != nil {
+		return x.Events
+	}
+	return false
 }
 
 func (x *HelloReply) GetRaft() string {
@@ -744,7 +752,8 @@ type ApplyRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Catalog       string                 `protobuf:"bytes,1,opt,name=catalog,proto3" json:"catalog,omitempty"`
 	Command       []byte                 `protobuf:"bytes,2,opt,name=command,proto3" json:"command,omitempty"`
-	User          string                 `protobuf:"bytes,3,opt,name=user,proto3" json:"user,omitempty"` // the pushing user, recorded in the history; empty if unknown
+	User          string                 `protobuf:"bytes,3,opt,name=user,proto3" json:"user,omitempty"`   // the pushing user, recorded in the history; empty if unknown
+	Event         []byte                 `protobuf:"bytes,4,opt,name=event,proto3" json:"event,omitempty"` // the extensions of the command's log entry
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -800,10 +809,18 @@ func (x *ApplyRequest) GetUser() string {
 	return ""
 }
 
+func (x *ApplyRequest) GetEvent() []byte {
+	if x != nil {
+		return x.Event
+	}
+	return nil
+}
+
 type ApplyReply struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Redirect      *Redirect              `protobuf:"bytes,1,opt,name=redirect,proto3" json:"redirect,omitempty"`
 	Result        []byte                 `protobuf:"bytes,2,opt,name=result,proto3" json:"result,omitempty"`
+	Events        bool                   `protobuf:"varint,3,opt,name=events,proto3" json:"events,omitempty"` // the leader supports ApplyRequest.event
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -850,6 +867,13 @@ func (x *ApplyReply) GetResult() []byte {
 		return x.Result
 	}
 	return nil
+}
+
+func (x *ApplyReply) GetEvents() bool {
+	if x != nil {
+		return x.Events
+	}
+	return false
 }
 
 type GrantRequest struct {
@@ -1532,7 +1556,7 @@ const file_proto_catalog_catalog_proto_rawDesc = "" +
 	"\x06silent\x18\x05 \x01(\bR\x06silent\x12\x1a\n" +
 	"\bdraining\x18\x06 \x01(\bR\bdraining\x12\x1a\n" +
 	"\bdeparted\x18\a \x01(\bR\bdeparted\"\x0e\n" +
-	"\fHelloRequest\"\x8f\x04\n" +
+	"\fHelloRequest\"\xa7\x04\n" +
 	"\n" +
 	"HelloReply\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\tR\x04node\x12\x1a\n" +
@@ -1541,7 +1565,8 @@ const file_proto_catalog_catalog_proto_rawDesc = "" +
 	"\afounder\x18\x04 \x01(\tR\afounder\x12\x18\n" +
 	"\acatalog\x18\x05 \x01(\tR\acatalog\x12\x12\n" +
 	"\x04lost\x18\x12 \x01(\bR\x04lost\x12\x12\n" +
-	"\x04time\x18\x13 \x01(\x03R\x04time\x12\x12\n" +
+	"\x04time\x18\x13 \x01(\x03R\x04time\x12\x16\n" +
+	"\x06events\x18\x15 \x01(\bR\x06events\x12\x12\n" +
 	"\x04raft\x18\x06 \x01(\tR\x04raft\x12\x16\n" +
 	"\x06leader\x18\a \x01(\tR\x06leader\x122\n" +
 	"\aservers\x18\b \x03(\v2\x18.pullonce.catalog.ServerR\aservers\x12\x12\n" +
@@ -1566,15 +1591,17 @@ const file_proto_catalog_catalog_proto_rawDesc = "" +
 	"\x06leader\x18\x01 \x01(\tR\x06leader\x12\x18\n" +
 	"\arefusal\x18\x02 \x01(\tR\arefusal\x12\x1a\n" +
 	"\bappended\x18\x03 \x01(\bR\bappended\x12!\n" +
-	"\ftwo_catalogs\x18\x04 \x01(\bR\vtwoCatalogs\"V\n" +
+	"\ftwo_catalogs\x18\x04 \x01(\bR\vtwoCatalogs\"l\n" +
 	"\fApplyRequest\x12\x18\n" +
 	"\acatalog\x18\x01 \x01(\tR\acatalog\x12\x18\n" +
 	"\acommand\x18\x02 \x01(\fR\acommand\x12\x12\n" +
-	"\x04user\x18\x03 \x01(\tR\x04user\"\\\n" +
+	"\x04user\x18\x03 \x01(\tR\x04user\x12\x14\n" +
+	"\x05event\x18\x04 \x01(\fR\x05event\"t\n" +
 	"\n" +
 	"ApplyReply\x126\n" +
 	"\bredirect\x18\x01 \x01(\v2\x1a.pullonce.catalog.RedirectR\bredirect\x12\x16\n" +
-	"\x06result\x18\x02 \x01(\fR\x06result\"H\n" +
+	"\x06result\x18\x02 \x01(\fR\x06result\x12\x16\n" +
+	"\x06events\x18\x03 \x01(\bR\x06events\"H\n" +
 	"\fGrantRequest\x12\x18\n" +
 	"\acatalog\x18\x01 \x01(\tR\acatalog\x12\x1e\n" +
 	"\n" +

@@ -19,7 +19,7 @@ var layers = [][]string{
 	{
 		"internal/blobstore/piece", "internal/imageapi", "internal/auth", "internal/pulls",
 		"internal/engine/dockerproxy", "internal/engine/etchosts", "internal/engine/registriesconf",
-		"internal/engine/sigpolicy",
+		"internal/engine/sigpolicy", "internal/audit",
 	},
 	{
 		"transfer/swarm", "ring", "internal/blobstore", "internal/auth/access", "internal/engine/engineconfig",

@@ -141,11 +141,12 @@ func (h *Handler) writeAudit(r *http.Request, record auditRecord) {
 // callerKey is the context key for the user ID of a client on the unix socket.
 type callerKey struct{}
 
-// withCaller adds the user ID of a client on a unix socket to ctx. It is the server's ConnContext.
+// withCaller adds the user ID and name of a client on a unix socket to ctx. It is the server's ConnContext.
 func withCaller(ctx context.Context, conn net.Conn) context.Context {
 	uid, err := adminapi.PeerUser(conn)
 	if err != nil {
 		return ctx
 	}
+	ctx = context.WithValue(ctx, callerNameKey{}, userName(uid))
 	return context.WithValue(ctx, callerKey{}, uid)
 }

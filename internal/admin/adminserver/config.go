@@ -22,6 +22,8 @@ type Config struct {
 	// Deployers, if non-nil, makes the Handler serve only deployment commands, such as warm and pin, to users with
 	// deploy permission. Such a Handler must be served over TLS, and accepts any Host header.
 	Deployers Deployers
+	// Name is the node's name, which is recorded as part of each change's actor.
+	Name string
 	// Audit records changes, backups and invalid tokens. If nil, auditing is disabled.
 	Audit *AuditLog
 	// OnChange, if non-nil, is called with the path of each request that may have changed the farm. It must not block.

@@ -8,6 +8,7 @@ import (
 	"net/netip"
 
 	"github.com/pullonce/pullonce/internal/admin/adminapi"
+	"github.com/pullonce/pullonce/internal/audit"
 	"github.com/pullonce/pullonce/internal/auth"
 	"github.com/pullonce/pullonce/internal/auth/access"
 	"github.com/pullonce/pullonce/internal/farm/member"
@@ -77,7 +78,8 @@ func (h *Handler) forDeployers(e endpoint, confirm bool) endpoint {
 			return authError(w, err)
 		}
 
-		r = r.WithContext(context.WithValue(r.Context(), deployerKey{}, deployer))
+		ctx := audit.WithActor(r.Context(), audit.Actor{User: deployer.User, Host: h.cfg.Name})
+		r = r.WithContext(context.WithValue(ctx, deployerKey{}, deployer))
 		r.Body = http.MaxBytesReader(w, r.Body, maxDeployBytes)
 		return e.serve(w, r)
 	}}

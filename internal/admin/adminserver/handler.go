@@ -163,7 +163,7 @@ func (h *Handler) serve(w http.ResponseWriter, r *http.Request) error {
 	if _, err := checkDeadline(r); err != nil {
 		return err
 	}
-	return e.serve(w, r)
+	return e.serve(w, h.withActor(r))
 }
 
 // find returns the endpoint that matches r's method and path, or an error with status 404 or 405. For 405, it also sets

@@ -21,6 +21,8 @@ func (v View) Written() bool { return v.s.written }
 // isByUser reports whether the action is a change made by a user (see View.Written).
 func isByUser(do Action) bool {
 	switch do := do.(type) {
+	case recorded:
+		return isByUser(do.Action)
 	case Expire:
 		return false
 	case SetSetting:

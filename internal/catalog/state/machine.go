@@ -113,7 +113,7 @@ func (m *Machine) step(s *state, entry *raft.Log) Result {
 		return Result{Index: entry.Index}
 	}
 
-	c, err := UnmarshalCommand(entry.Data)
+	c, err := ReadEntry(entry.Data, entry.Extensions)
 	if errors.Is(err, oci.ErrUnsupported) {
 		e := &stuckError{entry.Index, err}
 		m.stuck.Store(e)
