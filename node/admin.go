@@ -116,7 +116,12 @@ func (n *Node) openAdmin(ctx context.Context) error {
 	cfg.Name = n.cfg.Name
 	cfg.Audit = n.audit
 
-	pages := dashboard.New(dashboard.Deps{Farm: adminBackend{n}, Images: n.operator, IsPublic: n.isPublicImage})
+	pages := dashboard.New(dashboard.Deps{
+		Farm:     adminBackend{n},
+		Images:   n.operator,
+		Events:   n.catalog.Events,
+		IsPublic: n.isPublicImage,
+	})
 	cfg.OnChange = pages.Refresh
 	newServer := func(cfg adminserver.Config) *http.Server {
 		metrics := promhttp.HandlerFor(n.metrics, promhttp.HandlerOpts{})

@@ -29,6 +29,7 @@ func (o adminBackend) RunImageCommand(
 	commands := map[imageapi.Command]func(context.Context, imageapi.Request) (imageapi.Result, error){
 		imageapi.Warm:         op.Warm,
 		imageapi.Progress:     op.Progress,
+		imageapi.Report:       op.Report,
 		imageapi.SetPin:       op.Pin,
 		imageapi.Unpin:        op.Unpin,
 		imageapi.List:         o.listImages,

@@ -12,7 +12,7 @@ import (
 )
 
 func newRollback(a *app) *cobra.Command {
-	o := warmOptions{pin: true}
+	o := warmOptions{pin: true, isRollback: true}
 	var to string
 	cmd := &cobra.Command{
 		Use:   "rollback IMAGE",
@@ -56,7 +56,7 @@ func (a *app) rollBack(ctx context.Context, image string, o warmOptions, isSet f
 
 	r, err := a.imageCommand(limited, imageapi.Previous, imageapi.Request{Images: []string{image}})
 	if !time.Now().Before(deadline) {
-		return fmt.Errorf("timed out after %v; no tags were changed", o.timeout)
+		return fmt.Errorf("timed out after %v; %s", o.timeout, tagsUnchanged)
 	}
 	if err != nil {
 		return err

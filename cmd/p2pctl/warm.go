@@ -34,6 +34,7 @@ type warmOptions struct {
 	platforms             []string
 	pin, engine, keep     bool
 	ttl, timeout          time.Duration
+	isRollback            bool
 	rolledBack            []oci.Image // the versions that a rollback leaves
 }
 
@@ -126,11 +127,16 @@ func (o warmOptions) request(images []string) (imageapi.Request, error) {
 // warm preloads images on the selected hosts and prints the result. With --pin, it also pins the tags once enough hosts
 // are ready. It fails if too few hosts become ready, and returns errDegraded if a pin has not reached all members
 // or a selected host lacks p2pengine.
-func (a *app) warm(ctx context.Context, images []string, o warmOptions) error {
+func (a *app) warm(ctx context.Context, images []string, o warmOptions) (err error) {
 	q, err := o.request(images)
 	if err != nil {
 		return err
 	}
+
+	var r adminapi.ImageResult
+	reporter := a.reportDeployment(ctx, images, o)
+	defer func(ctx context.Context) { reporter.end(ctx, r.Result, err) }(ctx)
+	q.Deployment = reporter.request.Deployment
 
 	waiting, cancel := context.WithTimeout(ctx, o.timeout)
 	defer cancel()
@@ -139,13 +145,13 @@ func (a *app) warm(ctx context.Context, images []string, o warmOptions) error {
 
 	started, err := a.imageCommand(waiting, imageapi.Warm, q)
 	if errors.Is(err, context.DeadlineExceeded) {
-		return fmt.Errorf("warming did not start within %v; no tags were changed", o.timeout.Round(time.Second/10))
+		return fmt.Errorf("warming did not start within %v; %s", o.timeout.Round(time.Second/10), tagsUnchanged)
 	} else if err != nil {
 		return err
 	}
 
 	a.withHostNames("") // cache the host names now, because Ctrl-C cancels all requests
-	if !started.Started {
+	if r = started; !r.Started {
 		return a.reportWarmFailure(started, q.MinHostsPercent)
 	}
 
@@ -159,14 +165,14 @@ func (a *app) warm(ctx context.Context, images []string, o warmOptions) error {
 		}
 	}
 
-	r, err := a.awaitHosts(waiting, q, started)
+	r, err = a.awaitHosts(waiting, q, started)
 	if err != nil {
 		r.Pins = a.release(ctx, q, r.Pins)
 		if errors.Is(err, errTooFewHosts) {
 			return a.reportWarmFailure(r, q.MinHostsPercent)
 		}
 		if waiting.Err() != nil {
-			err = fmt.Errorf("fewer than %s of the hosts are ready; no tags were changed", o.wait)
+			err = fmt.Errorf("fewer than %s of the hosts are ready; %s", o.wait, tagsUnchanged)
 		}
 		return cmp.Or(a.print(r,
 			readyLine(r.Result)+"\n"+pinLines(r.Pins)+a.hostWarnings(slices.Concat(r.Hosts, r.Failed))), err)
@@ -177,6 +183,7 @@ func (a *app) warm(ctx context.Context, images []string, o warmOptions) error {
 	if o.pin {
 		q.TTLSeconds = o.ttl.Seconds()
 		q.RolledBack = o.rolledBack
+		reporter.keepsTags = false
 		if text, err = a.switchTags(ctx, q, &r); err != nil {
 			a.release(ctx, q, started.Pins)
 			return err
@@ -193,6 +200,7 @@ func (a *app) warm(ctx context.Context, images []string, o warmOptions) error {
 		}
 	}
 
+	reporter.end(ctx, r.Result, exitErr) // a failure to print does not undo the deployment
 	return cmp.Or(a.print(r, warmedText(r.Result, o.engine)+text), exitErr)
 }
 

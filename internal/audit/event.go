@@ -21,6 +21,8 @@ const (
 	idLength = 12
 	// maxTextBytes limits each of an event's texts, and maxEventBytes limits the encoded event.
 	maxTextBytes, maxEventBytes = 1 << 10, 60 << 10
+	// maxHostsBytes limits Event.Hosts, which may list hundreds of hosts.
+	maxHostsBytes = 8 << 10
 )
 
 // An Event describes one change. ID, Time and Action identify it: storing an event again replaces the earlier version,
@@ -47,6 +49,8 @@ type Event struct {
 	// End and Result are set only for operations that take time. End is zero until the operation has ended.
 	End    time.Time `json:"end,omitzero"`
 	Result string    `json:"result,omitempty"`
+
+	Deployment Deployment `json:"deployment,omitzero"`
 }
 
 // New returns an event with a new ID, the current time, and the actor in ctx.
@@ -83,13 +87,19 @@ func (e Event) Part(n int, action Action, images ...oci.Image) Event {
 	return e
 }
 
+func shorten(text string, maxBytes int) string {
+	if len(text) <= maxBytes {
+		return text
+	}
+	return strings.ToValidUTF8(text[:maxBytes], "") + "…"
+}
+
 // Encode returns e as at most 60 KiB of JSON. It shortens long texts, and omits the images that do not fit.
 func (e Event) Encode() []byte {
-	for _, text := range []*string{&e.Target, &e.Hosts, &e.Reason, &e.Result, &e.Actor.User} {
-		if len(*text) > maxTextBytes {
-			*text = strings.ToValidUTF8((*text)[:maxTextBytes], "") + "…"
-		}
+	for _, text := range []*string{&e.Target, &e.Reason, &e.Result, &e.Actor.User} {
+		*text = shorten(*text, maxTextBytes)
 	}
+	e.Hosts = shorten(e.Hosts, maxHostsBytes)
 
 	for {
 		raw, _ := json.Marshal(e) //nolint:errchkjson // it has only texts, numbers and recent times

@@ -69,6 +69,6 @@ func (f Filter) Decoder() func(raw []byte) (Event, bool) {
 		if json.Unmarshal(raw, &e) != nil {
 			return e, false
 		}
-		return e, f.Matches(e)
+		return e.asOf(time.Now()), f.Matches(e)
 	}
 }

@@ -18,6 +18,8 @@ func (c Command) Fields() []string {
 		}
 	case Progress:
 		return append(Warm.Fields(), "if_pinned")
+	case Report:
+		return []string{"images", "outcome"}
 	case SetKeep:
 		return []string{"images", "hosts", "platforms", "engine", "parallel"}
 	case SetPin:

@@ -31,6 +31,7 @@ type Command string
 const (
 	Warm         Command = "warm"
 	Progress     Command = "progress"
+	Report       Command = "report"
 	ReleaseHolds Command = "release-holds"
 	SetKeep      Command = "keep"
 	Unkeep       Command = "unkeep"
@@ -88,6 +89,9 @@ type Request struct {
 	KeepPins bool `json:"keep_pins,omitempty"`
 	// Reason explains why an image is blocked.
 	Reason string `json:"reason,omitempty"`
+	// Deployment identifies the deployment that Warm starts, or that Report describes with Outcome.
+	Deployment Deployment `json:"-"`
+	Outcome    Outcome    `json:"outcome,omitzero"`
 }
 
 // The kinds of images.

@@ -51,6 +51,7 @@ var (
 	callListStored   = newCall("ListStored", (*server).ListStored, 30*time.Second)
 	callListTagged   = newCall("ListTagged", (*server).ListTagged, 30*time.Second)
 	callWatch        = newCall("Watch", (*server).Watch, 2*time.Second)
+	callDeployments  = newCall("Deployments", (*server).Deployments, 2*time.Second)
 	callRemoveCached = newCall("RemoveCached", (*server).RemoveCached, time.Minute)
 	callChange       = newCall("Change", (*server).Change, time.Minute)
 	callListHosted   = newCall("ListHosted", (*server).ListHosted, time.Minute)

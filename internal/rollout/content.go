@@ -223,6 +223,11 @@ func checkConfigPlatform(raw []byte, platforms []string) error {
 
 // checkPlatforms returns imageapi.ErrInvalid unless each platform has the form os/architecture[/variant].
 func checkPlatforms(platforms []string) error {
+	const maxBytes = 1 << 10 // leaves room for the images in a deployment's record
+	if len(strings.Join(platforms, ",")) > maxBytes {
+		return fmt.Errorf("%w platforms: the list exceeds %d bytes", imageapi.ErrInvalid, maxBytes)
+	}
+
 	for _, p := range platforms {
 		if parts := strings.Split(p, "/"); len(parts) < 2 ||
 			len(parts) > 3 || slices.Contains(parts, "") || strings.ContainsAny(p, ", ") {

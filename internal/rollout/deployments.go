@@ -1,111 +1,158 @@
 package rollout
 
+// A deployment is one p2pctl warm or rollback. Its record is one audit event, which Warm creates, and which the client
+// renews and ends with Report, because only the client knows whether it has given up. See ADR 58.
+
 import (
-	"maps"
+	"cmp"
+	"context"
+	"crypto/sha256"
+	"encoding/base32"
+	"fmt"
 	"slices"
-	"sync"
+	"strings"
 	"time"
 
+	"github.com/pullonce/pullonce/internal/audit"
+	"github.com/pullonce/pullonce/internal/imageapi"
 	"github.com/pullonce/pullonce/internal/oci"
-	rolloutpb "github.com/pullonce/pullonce/proto/rollout"
+	"github.com/pullonce/pullonce/internal/support/iolock"
 )
 
-// maxLoggedDeployments limits the size of a deploymentLog.
-const maxLoggedDeployments = 100
+const (
+	// maxCachedDeployments limits Operator.deployments. Other records are read from the catalog.
+	maxCachedDeployments = 256
+	// minRenewalInterval limits how often a client's reports write to the catalog.
+	minRenewalInterval = audit.Lease / 6
+)
 
-// A deploymentLog remembers the recent deployments. The plan is not enough to find the latest deployment, because a
-// failed deployment deletes its warm-up job, or never creates one. The zero value is an empty log.
-type deploymentLog struct {
-	mu   sync.Mutex
-	jobs map[oci.Image]warmupJob // the latest job, by repository and digest
+var deploymentActions = []audit.Action{audit.Warm, audit.Rollback}
+
+// A deployment is this server's latest version of a record. Without a quorum, the catalog has an older version.
+type deployment struct {
+	mu    iolock.Mutex // held while the event is recorded, so that its versions stay in order
+	event audit.Event
 }
 
-// addAttempt records the deployment of the images that q checks. It does nothing if q precedes no deployment.
-func (l *deploymentLog) addAttempt(images []oci.Image, q *rolloutpb.HostRequest) {
-	if q.GetWarmup() == nil {
+// deploymentID derives a record's ID from the key that its client chose. The ID depends on the user, so that no user
+// can report on another user's deployment.
+func deploymentID(q imageapi.Request) string {
+	sum := sha256.Sum256(fmt.Appendf(nil, "%q %q", q.User, q.Deployment.Key))
+	return strings.ToLower(base32.StdEncoding.EncodeToString(sum[:10]))
+}
+
+// newDeployment returns the running deployment that q requests. It does not record it yet.
+func (o *Operator) newDeployment(ctx context.Context, q imageapi.Request) *deployment {
+	e := audit.New(ctx, audit.Warm)
+	if q.Deployment.Rollback {
+		e.Action = audit.Rollback
+	}
+	if q.Hosts != allHosts {
+		e.Hosts = q.Hosts
+	}
+	e.Result = audit.Running
+	e.Deployment = audit.Deployment{Pin: q.Hold, Engine: q.Engine, Platforms: q.Platforms}
+
+	for _, text := range q.Images {
+		image, short, err := o.parseName(text)
+		if short != "" {
+			image.Digest = oci.Digest{}
+		}
+		if err == nil { // otherwise, Warm rejects the request
+			e.Images = append(e.Images, image)
+		}
+	}
+
+	if q.Deployment.Key == "" {
+		return &deployment{event: e}
+	}
+	e.ID = deploymentID(q)
+	d := &deployment{event: e}
+	o.deployments.Set(e.ID, d)
+	return d
+}
+
+// noteImages records the digests that d deploys.
+func (o *Operator) noteImages(ctx context.Context, d *deployment, images []oci.Image) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	d.event.Images = images
+	o.recordDeployment(ctx, d)
+}
+
+// recordDeployment stores d and renews its lease. It needs no quorum. The caller must hold d.mu.
+func (o *Operator) recordDeployment(ctx context.Context, d *deployment) {
+	d.event.Deployment.Reported = time.Now().UTC()
+	o.deps.Catalog.Record(ctx, d.event)
+}
+
+// noteOutcome ends or renews d. It does nothing if d has ended.
+func (o *Operator) noteOutcome(ctx context.Context, d *deployment, outcome imageapi.Outcome) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+
+	e := &d.event
+	isOpen := e.Result == audit.Running || e.Result == audit.Abandoned
+	isRenewal := outcome.Result == audit.Running
+	if !isOpen || (isRenewal && time.Since(e.Deployment.Reported) < minRenewalInterval) {
 		return
 	}
 
-	now := time.Now()
-	var jobs []warmupJob
-	for _, image := range images {
-		jobs = append(jobs, warmupJob{
-			Image:     image,
-			Hosts:     decodeSelector(q.GetWarmup().GetHosts()),
-			Platforms: q.GetPlatforms(),
-			Since:     now,
-			Until:     now.Add(time.Duration(q.GetWarmup().GetDurationNs())),
-			Engine:    q.GetEngine(),
-		})
+	e.Result = outcome.Result
+	e.Reason = outcome.Reason
+	e.Deployment.Ready = outcome.Ready
+	e.Deployment.Counted = outcome.Counted
+	e.End = time.Time{}
+	if !isRenewal {
+		e.End = time.Now().UTC()
 	}
-	l.add(jobs)
+	o.recordDeployment(ctx, d)
 }
 
-// add merges jobs into the log, and drops the oldest entries if the log is full.
-func (l *deploymentLog) add(jobs []warmupJob) {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	all := withLater(l.jobs, jobs)
-
-	oldestFirst := slices.SortedFunc(maps.Keys(all), func(a, b oci.Image) int {
-		return all[a].Since.Compare(all[b].Since)
-	})
-	for _, image := range oldestFirst[:max(0, len(all)-maxLoggedDeployments)] {
-		delete(all, image)
+// outcomeOfWarm returns the outcome of a deployment whose client does not report, given the results of Warm.
+func outcomeOfWarm(r imageapi.Result, err error) imageapi.Outcome {
+	outcome := imageapi.Outcome{Result: audit.Failed, Ready: r.Ready(), Counted: len(r.Hosts)}
+	switch {
+	case err != nil:
+		outcome.Reason = err.Error()
+	case !r.Started:
+		outcome.Reason = "too few hosts can preload the images"
+	default:
+		outcome.Result = audit.Started
+		outcome.Reason = "the client does not report whether the hosts became ready"
 	}
-	l.jobs = all
+	return outcome
 }
 
-// latest returns each image's latest job in the log or in p, by repository and digest.
-func (l *deploymentLog) latest(p *imagePlan) map[oci.Image]warmupJob {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	return withLater(l.jobs, p.WarmupJobs)
-}
+// Report renews or ends the deployment that the same user has started with q.Deployment.Key, on any server. It does not
+// require a quorum. It returns oci.ErrNotFound for an unknown deployment, and ignores a report after the last one.
+func (o *Operator) Report(ctx context.Context, q imageapi.Request) (out imageapi.Result, _ error) {
+	if err := cmp.Or(o.checkServer(), checkOutcome(q.Outcome)); err != nil {
+		return out, err
+	}
 
-// withLater returns a copy of known in which each of the jobs has replaced any earlier job for its image.
-func withLater(known map[oci.Image]warmupJob, jobs []warmupJob) map[oci.Image]warmupJob {
-	all := map[oci.Image]warmupJob{}
-	maps.Copy(all, known)
-	for _, w := range jobs {
-		if image := w.Image.ByDigest(); !w.Since.Before(all[image].Since) {
-			all[image] = w
+	id := deploymentID(q)
+	d, isCached := o.deployments.Get(id)
+	if !isCached {
+		events, _, err := o.deps.Catalog.Events(ctx, audit.Filter{ID: id, Actions: deploymentActions, Limit: 1})
+		if err != nil || len(events) == 0 {
+			return out, fmt.Errorf("look up the deployment: %w", cmp.Or(err, oci.ErrNotFound))
 		}
+		d = o.deployments.GetOrSet(id, &deployment{event: events[0]})
 	}
-	return all
+
+	o.noteOutcome(ctx, d, q.Outcome)
+	return out, nil
 }
 
-// Deployments returns when each image was last warmed, by repository and digest. It includes the recent deployments
-// that have failed or expired since this node started. It does not contact other nodes.
-func (o *Operator) Deployments() map[oci.Image]time.Time {
-	times := map[oci.Image]time.Time{}
-	for image, w := range o.follower.deployments.latest(o.follower.latest().plan) {
-		times[image] = w.Since
+func checkOutcome(outcome imageapi.Outcome) error {
+	results := []string{audit.Running, audit.Succeeded, audit.Degraded, audit.Failed}
+	if !slices.Contains(results, outcome.Result) {
+		return fmt.Errorf("%w result %.80q: expected one of %s",
+			imageapi.ErrInvalid, outcome.Result, strings.Join(results, ", "))
 	}
-	return times
-}
-
-// currentDeployment returns the latest deployment of an image, and reports whether its job is in the plan. If it is
-// not, the deployment has failed or is about to start. A deployment that has ended regularly is not found: it has
-// expired, its keep rule is gone, or another version has replaced it.
-func (o *Operator) currentDeployment(image oci.Image) (w warmupJob, isPlanned, found bool) {
-	p := o.follower.latest().plan
-	jobs := o.follower.deployments.latest(p)
-	w, found = jobs[image.ByDigest()]
-	if !found {
-		return w, false, false
+	if outcome.Ready < 0 || outcome.Ready > outcome.Counted {
+		return fmt.Errorf("%w outcome: ready must be between 0 and counted", imageapi.ErrInvalid)
 	}
-
-	key := w.key()
-	isSame := func(other warmupJob) bool { return other.Image.Digest == image.Digest && other.key() == key }
-	if slices.ContainsFunc(p.WarmupJobs, isSame) {
-		return w, true, true
-	}
-
-	for other, job := range jobs {
-		if other.Repository == image.Repository && job.Since.After(w.Since) {
-			return w, false, false
-		}
-	}
-	return w, false, !w.Kept && !expired(w.Until)
+	return nil
 }

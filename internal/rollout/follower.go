@@ -42,8 +42,6 @@ type follower struct {
 	// formerRules.
 	isWritten func() bool
 
-	deployments deploymentLog
-
 	saving sync.Mutex
 	saved  *imagePlan // the plan in Config.File
 
@@ -131,7 +129,6 @@ func (f *follower) readOnce(ctx context.Context, changed func(old, now *imagePla
 	}
 
 	if now.plan != old.plan {
-		f.deployments.add(now.plan.WarmupJobs)
 		changed(old.plan, now.plan)
 		defer chans.Notify(f.updated)
 	}

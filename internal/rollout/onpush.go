@@ -120,7 +120,7 @@ func (o *Operator) warmPushed(ctx context.Context, p *push) error {
 		TTLSeconds: pushWarmTTL.Seconds(),
 		Extend:     true,
 	}
-	r, err := o.warm(ctx, q, true)
+	r, err := o.warm(ctx, q, nil)
 
 	began, lastBusy := time.Now(), time.Now()
 	for err == nil && p.rule.Webhook != "" && r.Ready() < len(r.Hosts) {

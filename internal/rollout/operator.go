@@ -12,6 +12,7 @@ import (
 	"github.com/pullonce/pullonce/internal/farm/member"
 	"github.com/pullonce/pullonce/internal/imageapi"
 	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/internal/support/lru"
 	"github.com/pullonce/pullonce/internal/support/sleep"
 	rolloutpb "github.com/pullonce/pullonce/proto/rollout"
 )
@@ -25,14 +26,16 @@ const (
 // take effect.
 //
 // Commands return an imageapi error, oci.ErrNotFound for an unknown image, catalog.ErrNoQuorum, or an upstream error.
-// Failures of individual members are listed in the result and do not fail the command. Only List and Inspect work on
-// agents.
+// Failures of individual members are listed in the result and do not fail the command. Only List, Inspect and the
+// dashboard's queries work on agents.
 type Operator struct {
 	*env
 	follower  *follower
 	client    *client
 	keepRules *keepRuleSet
 	pushes    chan push
+
+	deployments *lru.Cache[string, *deployment] // by ID
 }
 
 // NewOperator returns an Operator that runs commands through s.
@@ -43,6 +46,8 @@ func NewOperator(s *Service) *Operator {
 		client:    s.client,
 		keepRules: s.keepRules,
 		pushes:    make(chan push, maxPushes),
+
+		deployments: lru.New[string, *deployment](maxCachedDeployments, time.Hour),
 	}
 }
 

@@ -4,6 +4,7 @@ import (
 	"context"
 	"slices"
 
+	"github.com/pullonce/pullonce/internal/audit"
 	"github.com/pullonce/pullonce/internal/farm/member"
 	"github.com/pullonce/pullonce/internal/imageapi"
 	"github.com/pullonce/pullonce/internal/oci"
@@ -12,21 +13,30 @@ import (
 
 // addReadiness sets Ready and Uncounted for each of s.Hosts, which must be parallel to the watched outcomes.
 //
-// While the image's latest deployment is in the plan, the verdicts are those of Progress. Otherwise, a host is ready if
-// it has the layers of one platform, as in Inspect. However, the layers do not show that a failed deployment has
-// reached the engines or the requested platforms.
-func (o *Operator) addReadiness(ctx context.Context, s imageapi.Swarm, watched []outcome[*rolloutpb.WatchReply]) {
+// While the deployment's job is in the plan, the verdicts are those of Progress. Otherwise, a host is ready if it has the
+// layers of one platform, as in Inspect. However, the layers do not show that an unsuccessful deployment has reached
+// the engines or the requested platforms.
+func (o *Operator) addReadiness(
+	ctx context.Context, s imageapi.Swarm, e audit.Event, watched []outcome[*rolloutpb.WatchReply],
+) {
 	for i, h := range s.Hosts {
 		s.Hosts[i].Ready = hasPlatform(s, h)
 	}
-
-	w, isPlanned, found := o.currentDeployment(s.Image)
-	if !found {
+	if e.ID == "" {
 		return
 	}
 
-	engine := w.Engine && w.EngineSince.IsZero() // p2pctl does not wait for engines that an earlier command requested
-	layersSuffice := !engine && len(w.Platforms) == 0
+	w, isPlanned := o.plannedJob(s.Image, e.Hosts, e.Deployment.Platforms)
+	if !isPlanned {
+		var err error
+		if w.Hosts, err = newSelector(e.Hosts, o.members(nil)); err != nil { // a listed host has left the farm
+			w.Hosts = selector{Text: e.Hosts}
+		}
+	}
+
+	isHistory := !isPlanned && slices.Contains([]string{audit.Succeeded, audit.Degraded, audit.Started}, e.Result)
+	engine := e.Deployment.Engine && !isHistory
+	layersSuffice := isHistory || (!engine && len(e.Deployment.Platforms) == 0)
 	var responding []member.Member
 	var outcomes []outcome[*rolloutpb.HostReply]
 	for i, r := range watched {

@@ -67,7 +67,6 @@ func (s *server) Check(ctx context.Context, q *rolloutpb.HostRequest) (*rolloutp
 	if err != nil {
 		return nil, err
 	}
-	s.follower.deployments.addAttempt(images, q)
 	if q.GetEngine() {
 		s.dispatcher.awaitReconnect(ctx)
 	}

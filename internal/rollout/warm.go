@@ -18,12 +18,22 @@ import (
 // The hosts first check their free space. If fewer than q.MinHostsPercent of them can store the images, Warm changes
 // nothing and Result.Started is false. If q.Hold is set, the tags are held at their old digests before any layer is
 // fetched; see hold.go.
+//
+// Warm records a deployment unless the request is invalid. If q.Deployment.Key is set, the caller must end it with
+// Report, even if Warm fails.
 func (o *Operator) Warm(ctx context.Context, q imageapi.Request) (imageapi.Result, error) {
-	return o.warm(ctx, q, false)
+	d := o.newDeployment(ctx, q)
+	out, err := o.warm(ctx, q, d)
+	if errors.Is(err, imageapi.ErrInvalid) {
+		o.deployments.Remove(deploymentID(q))
+	} else if q.Deployment.Key == "" {
+		o.noteOutcome(ctx, d, outcomeOfWarm(out, err))
+	}
+	return out, err
 }
 
-// warm implements Warm. automatic is true if a push triggered the call; see warmupJob.Automatic.
-func (o *Operator) warm(ctx context.Context, q imageapi.Request, automatic bool) (out imageapi.Result, err error) {
+// warm implements Warm. d is nil if a push triggered the call, which is not a deployment; see warmupJob.Automatic.
+func (o *Operator) warm(ctx context.Context, q imageapi.Request, d *deployment) (out imageapi.Result, err error) {
 	requested, p, err := o.begin(ctx, q, q.Hold)
 	if err != nil {
 		return out, err
@@ -52,10 +62,11 @@ func (o *Operator) warm(ctx context.Context, q imageapi.Request, automatic bool)
 		}
 	}
 
-	check := hostRequest(images, q.Platforms, q.Engine)
-	check.Warmup = &rolloutpb.Warmup{Hosts: encodeSelector(hosts), DurationNs: int64(seconds(q.TTLSeconds))}
-	o.follower.deployments.addAttempt(images, check)
-	checked := o.invokeHosts(ctx, hosts, callCheck, images, check)
+	if d != nil {
+		o.noteImages(ctx, d, images)
+	}
+
+	checked := o.invokeHosts(ctx, hosts, callCheck, images, hostRequest(images, q.Platforms, q.Engine))
 	// Assume that unresponsive hosts can store the images. They will either recover soon or be declared dead by gossip.
 	able := len(slices.DeleteFunc(slices.Clone(checked.Hosts), func(h imageapi.Host) bool {
 		return h.Error != "" && h.Error != errNoResponse.Error()
@@ -98,7 +109,7 @@ func (o *Operator) warm(ctx context.Context, q imageapi.Request, automatic bool)
 		Platforms: q.Platforms,
 		Duration:  seconds(q.TTLSeconds),
 		Extend:    q.Extend,
-		Automatic: automatic,
+		Automatic: d == nil,
 		Engine:    q.Engine,
 	}
 	c.Parallel, _ = parallelLimit(q.Parallel, len(checked.Hosts)) // validated by checkWarmupOptions
@@ -140,18 +151,26 @@ func (o *Operator) Progress(ctx context.Context, q imageapi.Request) (out imagea
 	}
 	defer o.startRenewing(ctx, images, q.IfPinned)()
 
-	wanted := warmupJob{Image: images[0], Hosts: selector{Text: q.Hosts}, Platforms: q.Platforms}
-	if share, _ := parseShare(q.Hosts); share == 1 {
+	w, isPlanned := o.plannedJob(images[0], q.Hosts, q.Platforms)
+	if !isPlanned {
+		return out, fmt.Errorf("look up %s in the list of warm images: %w", images[0], oci.ErrNotFound)
+	}
+	return o.invokeHosts(ctx, w.Hosts, callProgress, images, hostRequest(images, q.Platforms, q.Engine)), nil
+}
+
+// plannedJob returns the job that Warm creates for these arguments, and reports whether it is in the plan.
+func (o *Operator) plannedJob(image oci.Image, hosts string, platforms []string) (warmupJob, bool) {
+	wanted := warmupJob{Image: image, Hosts: selector{Text: hosts}, Platforms: platforms}
+	if share, _ := parseShare(hosts); share == 1 {
 		wanted.Hosts.Text = allHosts
 	}
 
 	for _, w := range o.follower.latest().plan.WarmupJobs {
 		if w.Image.Digest == wanted.Image.Digest && w.key() == wanted.key() {
-			return o.invokeHosts(ctx, w.Hosts, callProgress, images, hostRequest(images, q.Platforms, q.Engine)), nil
+			return w, true
 		}
 	}
-
-	return out, fmt.Errorf("look up %s in the list of warm images: %w", images[0], oci.ErrNotFound)
+	return warmupJob{}, false
 }
 
 func hostRequest(images []oci.Image, platforms []string, engine bool) *rolloutpb.HostRequest {

@@ -7,6 +7,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/pullonce/pullonce/internal/audit"
 	"github.com/pullonce/pullonce/internal/imageapi"
 	"github.com/pullonce/pullonce/internal/oci"
 	rolloutpb "github.com/pullonce/pullonce/proto/rollout"
@@ -54,8 +55,9 @@ func (o *Operator) Layers(ctx context.Context, image oci.Image) (imageapi.Swarm,
 }
 
 // Watch asks all members for their download progress on the layers in s, and returns a copy of s that contains their
-// reports. If a member does not respond, its report contains only an error.
-func (o *Operator) Watch(ctx context.Context, s imageapi.Swarm) imageapi.Swarm {
+// reports. If a member does not respond, its report contains only an error. deployment is the record that defines
+// which hosts are counted and ready. If it is zero, every host that has the layers is ready.
+func (o *Operator) Watch(ctx context.Context, s imageapi.Swarm, deployment audit.Event) imageapi.Swarm {
 	q := &rolloutpb.WatchRequest{Image: s.Image.String()}
 	for _, l := range s.Layers {
 		q.Digests = append(q.Digests, l.Digest.String())
@@ -74,7 +76,7 @@ func (o *Operator) Watch(ctx context.Context, s imageapi.Swarm) imageapi.Swarm {
 		s.Hosts = append(s.Hosts, checkedReport(r, s.Layers, known))
 	}
 
-	o.addReadiness(ctx, s, outcomes)
+	o.addReadiness(ctx, s, deployment, outcomes)
 	return s
 }
 

@@ -156,7 +156,7 @@ func (x ChangeRequest_Kind) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use ChangeRequest_Kind.Descriptor instead.
 func (ChangeRequest_Kind) EnumDescriptor() ([]byte, []int) {
-	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{20, 0}
+	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{22, 0}
 }
 
 type SlotRequest_Action int32
@@ -208,7 +208,7 @@ func (x SlotRequest_Action) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use SlotRequest_Action.Descriptor instead.
 func (SlotRequest_Action) EnumDescriptor() ([]byte, []int) {
-	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{24, 0}
+	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{26, 0}
 }
 
 // Engine describes a host's container engine, for the repositories in the request.
@@ -293,7 +293,7 @@ type HostRequest struct {
 	Images        []string               `protobuf:"bytes,1,rep,name=images,proto3" json:"images,omitempty"`
 	Platforms     []string               `protobuf:"bytes,2,rep,name=platforms,proto3" json:"platforms,omitempty"` // defaults to the host's platform
 	Engine        bool                   `protobuf:"varint,3,opt,name=engine,proto3" json:"engine,omitempty"`      // Progress: report ready only once the engine has the images
-	Warmup        *Warmup                `protobuf:"bytes,4,opt,name=warmup,proto3" json:"warmup,omitempty"`       // Check: unset if a keep rule is only testing the images
+	Warmup        *Warmup                `protobuf:"bytes,4,opt,name=warmup,proto3" json:"warmup,omitempty"`       // unused
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -356,7 +356,7 @@ func (x *HostRequest) GetWarmup() *Warmup {
 	return nil
 }
 
-// Warmup describes the warm-up job that a check precedes.
+// Warmup is unused. Earlier releases send it.
 type Warmup struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Hosts         *Hosts                 `protobuf:"bytes,1,opt,name=hosts,proto3" json:"hosts,omitempty"`
@@ -1054,6 +1054,86 @@ func (x *ListHostedReply) GetKeeps() []*ListHostedReply_Keep {
 	return nil
 }
 
+type DeploymentsRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *DeploymentsRequest) Reset() {
+	*x = DeploymentsRequest{}
+	mi := &file_proto_rollout_rollout_proto_msgTypes[14]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DeploymentsRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DeploymentsRequest) ProtoMessage() {}
+
+func (x *DeploymentsRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_proto_rollout_rollout_proto_msgTypes[14]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DeploymentsRequest.ProtoReflect.Descriptor instead.
+func (*DeploymentsRequest) Descriptor() ([]byte, []int) {
+	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{14}
+}
+
+type DeploymentsReply struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Events        []byte                 `protobuf:"bytes,1,opt,name=events,proto3" json:"events,omitempty"` // a JSON array of audit events without actors, newest first
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *DeploymentsReply) Reset() {
+	*x = DeploymentsReply{}
+	mi := &file_proto_rollout_rollout_proto_msgTypes[15]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DeploymentsReply) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DeploymentsReply) ProtoMessage() {}
+
+func (x *DeploymentsReply) ProtoReflect() protoreflect.Message {
+	mi := &file_proto_rollout_rollout_proto_msgTypes[15]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DeploymentsReply.ProtoReflect.Descriptor instead.
+func (*DeploymentsReply) Descriptor() ([]byte, []int) {
+	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{15}
+}
+
+func (x *DeploymentsReply) GetEvents() []byte {
+	if x != nil {
+		return x.Events
+	}
+	return nil
+}
+
 type WatchRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Image         string                 `protobuf:"bytes,1,opt,name=image,proto3" json:"image,omitempty"`
@@ -1064,7 +1144,7 @@ type WatchRequest struct {
 
 func (x *WatchRequest) Reset() {
 	*x = WatchRequest{}
-	mi := &file_proto_rollout_rollout_proto_msgTypes[14]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1076,7 +1156,7 @@ func (x *WatchRequest) String() string {
 func (*WatchRequest) ProtoMessage() {}
 
 func (x *WatchRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_rollout_rollout_proto_msgTypes[14]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1089,7 +1169,7 @@ func (x *WatchRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchRequest.ProtoReflect.Descriptor instead.
 func (*WatchRequest) Descriptor() ([]byte, []int) {
-	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{14}
+	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *WatchRequest) GetImage() string {
@@ -1120,7 +1200,7 @@ type WatchReply struct {
 
 func (x *WatchReply) Reset() {
 	*x = WatchReply{}
-	mi := &file_proto_rollout_rollout_proto_msgTypes[15]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1132,7 +1212,7 @@ func (x *WatchReply) String() string {
 func (*WatchReply) ProtoMessage() {}
 
 func (x *WatchReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_rollout_rollout_proto_msgTypes[15]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1145,7 +1225,7 @@ func (x *WatchReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchReply.ProtoReflect.Descriptor instead.
 func (*WatchReply) Descriptor() ([]byte, []int) {
-	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{15}
+	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *WatchReply) GetLayers() []*WatchReply_Layer {
@@ -1200,7 +1280,7 @@ type RemoveCachedRequest struct {
 
 func (x *RemoveCachedRequest) Reset() {
 	*x = RemoveCachedRequest{}
-	mi := &file_proto_rollout_rollout_proto_msgTypes[16]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1212,7 +1292,7 @@ func (x *RemoveCachedRequest) String() string {
 func (*RemoveCachedRequest) ProtoMessage() {}
 
 func (x *RemoveCachedRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_rollout_rollout_proto_msgTypes[16]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1225,7 +1305,7 @@ func (x *RemoveCachedRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveCachedRequest.ProtoReflect.Descriptor instead.
 func (*RemoveCachedRequest) Descriptor() ([]byte, []int) {
-	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{16}
+	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *RemoveCachedRequest) GetImage() string {
@@ -1250,7 +1330,7 @@ type RemoveCachedReply struct {
 
 func (x *RemoveCachedReply) Reset() {
 	*x = RemoveCachedReply{}
-	mi := &file_proto_rollout_rollout_proto_msgTypes[17]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1262,7 +1342,7 @@ func (x *RemoveCachedReply) String() string {
 func (*RemoveCachedReply) ProtoMessage() {}
 
 func (x *RemoveCachedReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_rollout_rollout_proto_msgTypes[17]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1275,7 +1355,7 @@ func (x *RemoveCachedReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveCachedReply.ProtoReflect.Descriptor instead.
 func (*RemoveCachedReply) Descriptor() ([]byte, []int) {
-	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{17}
+	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{19}
 }
 
 // Hosts selects the hosts to warm.
@@ -1289,7 +1369,7 @@ type Hosts struct {
 
 func (x *Hosts) Reset() {
 	*x = Hosts{}
-	mi := &file_proto_rollout_rollout_proto_msgTypes[18]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1301,7 +1381,7 @@ func (x *Hosts) String() string {
 func (*Hosts) ProtoMessage() {}
 
 func (x *Hosts) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_rollout_rollout_proto_msgTypes[18]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1314,7 +1394,7 @@ func (x *Hosts) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Hosts.ProtoReflect.Descriptor instead.
 func (*Hosts) Descriptor() ([]byte, []int) {
-	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{18}
+	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *Hosts) GetText() string {
@@ -1347,7 +1427,7 @@ type Block struct {
 
 func (x *Block) Reset() {
 	*x = Block{}
-	mi := &file_proto_rollout_rollout_proto_msgTypes[19]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1359,7 +1439,7 @@ func (x *Block) String() string {
 func (*Block) ProtoMessage() {}
 
 func (x *Block) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_rollout_rollout_proto_msgTypes[19]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1372,7 +1452,7 @@ func (x *Block) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Block.ProtoReflect.Descriptor instead.
 func (*Block) Descriptor() ([]byte, []int) {
-	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{19}
+	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *Block) GetDigest() string {
@@ -1450,7 +1530,7 @@ type ChangeRequest struct {
 
 func (x *ChangeRequest) Reset() {
 	*x = ChangeRequest{}
-	mi := &file_proto_rollout_rollout_proto_msgTypes[20]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1462,7 +1542,7 @@ func (x *ChangeRequest) String() string {
 func (*ChangeRequest) ProtoMessage() {}
 
 func (x *ChangeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_rollout_rollout_proto_msgTypes[20]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1475,7 +1555,7 @@ func (x *ChangeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ChangeRequest.ProtoReflect.Descriptor instead.
 func (*ChangeRequest) Descriptor() ([]byte, []int) {
-	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{20}
+	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *ChangeRequest) GetKind() ChangeRequest_Kind {
@@ -1613,7 +1693,7 @@ type ChangeReply struct {
 
 func (x *ChangeReply) Reset() {
 	*x = ChangeReply{}
-	mi := &file_proto_rollout_rollout_proto_msgTypes[21]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1625,7 +1705,7 @@ func (x *ChangeReply) String() string {
 func (*ChangeReply) ProtoMessage() {}
 
 func (x *ChangeReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_rollout_rollout_proto_msgTypes[21]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1638,7 +1718,7 @@ func (x *ChangeReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ChangeReply.ProtoReflect.Descriptor instead.
 func (*ChangeReply) Descriptor() ([]byte, []int) {
-	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{21}
+	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *ChangeReply) GetRemoved() []string {
@@ -1657,7 +1737,7 @@ type RetainRequest struct {
 
 func (x *RetainRequest) Reset() {
 	*x = RetainRequest{}
-	mi := &file_proto_rollout_rollout_proto_msgTypes[22]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1669,7 +1749,7 @@ func (x *RetainRequest) String() string {
 func (*RetainRequest) ProtoMessage() {}
 
 func (x *RetainRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_rollout_rollout_proto_msgTypes[22]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1682,7 +1762,7 @@ func (x *RetainRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RetainRequest.ProtoReflect.Descriptor instead.
 func (*RetainRequest) Descriptor() ([]byte, []int) {
-	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{22}
+	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *RetainRequest) GetDryRun() bool {
@@ -1704,7 +1784,7 @@ type RetainReply struct {
 
 func (x *RetainReply) Reset() {
 	*x = RetainReply{}
-	mi := &file_proto_rollout_rollout_proto_msgTypes[23]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1716,7 +1796,7 @@ func (x *RetainReply) String() string {
 func (*RetainReply) ProtoMessage() {}
 
 func (x *RetainReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_rollout_rollout_proto_msgTypes[23]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1729,7 +1809,7 @@ func (x *RetainReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RetainReply.ProtoReflect.Descriptor instead.
 func (*RetainReply) Descriptor() ([]byte, []int) {
-	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{23}
+	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *RetainReply) GetRemovedTags() int64 {
@@ -1771,7 +1851,7 @@ type SlotRequest struct {
 
 func (x *SlotRequest) Reset() {
 	*x = SlotRequest{}
-	mi := &file_proto_rollout_rollout_proto_msgTypes[24]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1783,7 +1863,7 @@ func (x *SlotRequest) String() string {
 func (*SlotRequest) ProtoMessage() {}
 
 func (x *SlotRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_rollout_rollout_proto_msgTypes[24]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1796,7 +1876,7 @@ func (x *SlotRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SlotRequest.ProtoReflect.Descriptor instead.
 func (*SlotRequest) Descriptor() ([]byte, []int) {
-	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{24}
+	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *SlotRequest) GetAction() SlotRequest_Action {
@@ -1829,7 +1909,7 @@ type SlotReply struct {
 
 func (x *SlotReply) Reset() {
 	*x = SlotReply{}
-	mi := &file_proto_rollout_rollout_proto_msgTypes[25]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1841,7 +1921,7 @@ func (x *SlotReply) String() string {
 func (*SlotReply) ProtoMessage() {}
 
 func (x *SlotReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_rollout_rollout_proto_msgTypes[25]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1854,7 +1934,7 @@ func (x *SlotReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SlotReply.ProtoReflect.Descriptor instead.
 func (*SlotReply) Descriptor() ([]byte, []int) {
-	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{25}
+	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *SlotReply) GetAcquired() bool {
@@ -1874,7 +1954,7 @@ type RunningRequest struct {
 
 func (x *RunningRequest) Reset() {
 	*x = RunningRequest{}
-	mi := &file_proto_rollout_rollout_proto_msgTypes[26]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1886,7 +1966,7 @@ func (x *RunningRequest) String() string {
 func (*RunningRequest) ProtoMessage() {}
 
 func (x *RunningRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_rollout_rollout_proto_msgTypes[26]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1899,7 +1979,7 @@ func (x *RunningRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RunningRequest.ProtoReflect.Descriptor instead.
 func (*RunningRequest) Descriptor() ([]byte, []int) {
-	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{26}
+	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *RunningRequest) GetImages() []string {
@@ -1924,7 +2004,7 @@ type RunningReply struct {
 
 func (x *RunningReply) Reset() {
 	*x = RunningReply{}
-	mi := &file_proto_rollout_rollout_proto_msgTypes[27]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1936,7 +2016,7 @@ func (x *RunningReply) String() string {
 func (*RunningReply) ProtoMessage() {}
 
 func (x *RunningReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_rollout_rollout_proto_msgTypes[27]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1949,7 +2029,7 @@ func (x *RunningReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RunningReply.ProtoReflect.Descriptor instead.
 func (*RunningReply) Descriptor() ([]byte, []int) {
-	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{27}
+	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{29}
 }
 
 // Keep is an image that stays warm indefinitely.
@@ -1967,7 +2047,7 @@ type ListHostedReply_Keep struct {
 
 func (x *ListHostedReply_Keep) Reset() {
 	*x = ListHostedReply_Keep{}
-	mi := &file_proto_rollout_rollout_proto_msgTypes[30]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1979,7 +2059,7 @@ func (x *ListHostedReply_Keep) String() string {
 func (*ListHostedReply_Keep) ProtoMessage() {}
 
 func (x *ListHostedReply_Keep) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_rollout_rollout_proto_msgTypes[30]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2048,7 +2128,7 @@ type WatchReply_Layer struct {
 
 func (x *WatchReply_Layer) Reset() {
 	*x = WatchReply_Layer{}
-	mi := &file_proto_rollout_rollout_proto_msgTypes[31]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2060,7 +2140,7 @@ func (x *WatchReply_Layer) String() string {
 func (*WatchReply_Layer) ProtoMessage() {}
 
 func (x *WatchReply_Layer) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_rollout_rollout_proto_msgTypes[31]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2073,7 +2153,7 @@ func (x *WatchReply_Layer) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchReply_Layer.ProtoReflect.Descriptor instead.
 func (*WatchReply_Layer) Descriptor() ([]byte, []int) {
-	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{15, 0}
+	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{17, 0}
 }
 
 func (x *WatchReply_Layer) GetBytes() int64 {
@@ -2108,7 +2188,7 @@ type RetainReply_Decision struct {
 
 func (x *RetainReply_Decision) Reset() {
 	*x = RetainReply_Decision{}
-	mi := &file_proto_rollout_rollout_proto_msgTypes[33]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2120,7 +2200,7 @@ func (x *RetainReply_Decision) String() string {
 func (*RetainReply_Decision) ProtoMessage() {}
 
 func (x *RetainReply_Decision) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_rollout_rollout_proto_msgTypes[33]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2133,7 +2213,7 @@ func (x *RetainReply_Decision) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RetainReply_Decision.ProtoReflect.Descriptor instead.
 func (*RetainReply_Decision) Descriptor() ([]byte, []int) {
-	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{23, 0}
+	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{25, 0}
 }
 
 func (x *RetainReply_Decision) GetImage() string {
@@ -2238,7 +2318,10 @@ const file_proto_rollout_rollout_proto_rawDesc = "" +
 	"\n" +
 	"configured\x18\x05 \x01(\bR\n" +
 	"configured\x12\x14\n" +
-	"\x05error\x18\x06 \x01(\tR\x05error\">\n" +
+	"\x05error\x18\x06 \x01(\tR\x05error\"\x14\n" +
+	"\x12DeploymentsRequest\"*\n" +
+	"\x10DeploymentsReply\x12\x16\n" +
+	"\x06events\x18\x01 \x01(\fR\x06events\">\n" +
 	"\fWatchRequest\x12\x14\n" +
 	"\x05image\x18\x01 \x01(\tR\x05image\x12\x18\n" +
 	"\adigests\x18\x02 \x03(\tR\adigests\"\xaa\x03\n" +
@@ -2345,7 +2428,7 @@ const file_proto_rollout_rollout_proto_rawDesc = "" +
 	"\x0eRunningRequest\x12\x16\n" +
 	"\x06images\x18\x01 \x03(\tR\x06images\x12\x1a\n" +
 	"\bplatform\x18\x02 \x01(\tR\bplatform\"\x0e\n" +
-	"\fRunningReply2\xb2\b\n" +
+	"\fRunningReply2\x8b\t\n" +
 	"\aRollout\x12C\n" +
 	"\x05Check\x12\x1d.pullonce.rollout.HostRequest\x1a\x1b.pullonce.rollout.HostReply\x12F\n" +
 	"\bProgress\x12\x1d.pullonce.rollout.HostRequest\x1a\x1b.pullonce.rollout.HostReply\x12B\n" +
@@ -2356,7 +2439,8 @@ const file_proto_rollout_rollout_proto_rawDesc = "" +
 	"ListStored\x12\x1d.pullonce.rollout.ListRequest\x1a!.pullonce.rollout.ListStoredReply\x12N\n" +
 	"\n" +
 	"ListTagged\x12\x1d.pullonce.rollout.ListRequest\x1a!.pullonce.rollout.ListStoredReply\x12E\n" +
-	"\x05Watch\x12\x1e.pullonce.rollout.WatchRequest\x1a\x1c.pullonce.rollout.WatchReply\x12Z\n" +
+	"\x05Watch\x12\x1e.pullonce.rollout.WatchRequest\x1a\x1c.pullonce.rollout.WatchReply\x12W\n" +
+	"\vDeployments\x12$.pullonce.rollout.DeploymentsRequest\x1a\".pullonce.rollout.DeploymentsReply\x12Z\n" +
 	"\fRemoveCached\x12%.pullonce.rollout.RemoveCachedRequest\x1a#.pullonce.rollout.RemoveCachedReply\x12H\n" +
 	"\x06Change\x12\x1f.pullonce.rollout.ChangeRequest\x1a\x1d.pullonce.rollout.ChangeReply\x12N\n" +
 	"\n" +
@@ -2378,7 +2462,7 @@ func file_proto_rollout_rollout_proto_rawDescGZIP() []byte {
 }
 
 var file_proto_rollout_rollout_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
-var file_proto_rollout_rollout_proto_msgTypes = make([]protoimpl.MessageInfo, 34)
+var file_proto_rollout_rollout_proto_msgTypes = make([]protoimpl.MessageInfo, 36)
 var file_proto_rollout_rollout_proto_goTypes = []any{
 	(HostReply_Step)(0),          // 0: pullonce.rollout.HostReply.Step
 	(ChangeRequest_Kind)(0),      // 1: pullonce.rollout.ChangeRequest.Kind
@@ -2397,46 +2481,48 @@ var file_proto_rollout_rollout_proto_goTypes = []any{
 	(*ListedImage)(nil),          // 14: pullonce.rollout.ListedImage
 	(*ListStoredReply)(nil),      // 15: pullonce.rollout.ListStoredReply
 	(*ListHostedReply)(nil),      // 16: pullonce.rollout.ListHostedReply
-	(*WatchRequest)(nil),         // 17: pullonce.rollout.WatchRequest
-	(*WatchReply)(nil),           // 18: pullonce.rollout.WatchReply
-	(*RemoveCachedRequest)(nil),  // 19: pullonce.rollout.RemoveCachedRequest
-	(*RemoveCachedReply)(nil),    // 20: pullonce.rollout.RemoveCachedReply
-	(*Hosts)(nil),                // 21: pullonce.rollout.Hosts
-	(*Block)(nil),                // 22: pullonce.rollout.Block
-	(*ChangeRequest)(nil),        // 23: pullonce.rollout.ChangeRequest
-	(*ChangeReply)(nil),          // 24: pullonce.rollout.ChangeReply
-	(*RetainRequest)(nil),        // 25: pullonce.rollout.RetainRequest
-	(*RetainReply)(nil),          // 26: pullonce.rollout.RetainReply
-	(*SlotRequest)(nil),          // 27: pullonce.rollout.SlotRequest
-	(*SlotReply)(nil),            // 28: pullonce.rollout.SlotReply
-	(*RunningRequest)(nil),       // 29: pullonce.rollout.RunningRequest
-	(*RunningReply)(nil),         // 30: pullonce.rollout.RunningReply
-	nil,                          // 31: pullonce.rollout.Engine.TagsEntry
-	nil,                          // 32: pullonce.rollout.Engine.RunningEntry
-	(*ListHostedReply_Keep)(nil), // 33: pullonce.rollout.ListHostedReply.Keep
-	(*WatchReply_Layer)(nil),     // 34: pullonce.rollout.WatchReply.Layer
-	nil,                          // 35: pullonce.rollout.WatchReply.FromPeersEntry
-	(*RetainReply_Decision)(nil), // 36: pullonce.rollout.RetainReply.Decision
+	(*DeploymentsRequest)(nil),   // 17: pullonce.rollout.DeploymentsRequest
+	(*DeploymentsReply)(nil),     // 18: pullonce.rollout.DeploymentsReply
+	(*WatchRequest)(nil),         // 19: pullonce.rollout.WatchRequest
+	(*WatchReply)(nil),           // 20: pullonce.rollout.WatchReply
+	(*RemoveCachedRequest)(nil),  // 21: pullonce.rollout.RemoveCachedRequest
+	(*RemoveCachedReply)(nil),    // 22: pullonce.rollout.RemoveCachedReply
+	(*Hosts)(nil),                // 23: pullonce.rollout.Hosts
+	(*Block)(nil),                // 24: pullonce.rollout.Block
+	(*ChangeRequest)(nil),        // 25: pullonce.rollout.ChangeRequest
+	(*ChangeReply)(nil),          // 26: pullonce.rollout.ChangeReply
+	(*RetainRequest)(nil),        // 27: pullonce.rollout.RetainRequest
+	(*RetainReply)(nil),          // 28: pullonce.rollout.RetainReply
+	(*SlotRequest)(nil),          // 29: pullonce.rollout.SlotRequest
+	(*SlotReply)(nil),            // 30: pullonce.rollout.SlotReply
+	(*RunningRequest)(nil),       // 31: pullonce.rollout.RunningRequest
+	(*RunningReply)(nil),         // 32: pullonce.rollout.RunningReply
+	nil,                          // 33: pullonce.rollout.Engine.TagsEntry
+	nil,                          // 34: pullonce.rollout.Engine.RunningEntry
+	(*ListHostedReply_Keep)(nil), // 35: pullonce.rollout.ListHostedReply.Keep
+	(*WatchReply_Layer)(nil),     // 36: pullonce.rollout.WatchReply.Layer
+	nil,                          // 37: pullonce.rollout.WatchReply.FromPeersEntry
+	(*RetainReply_Decision)(nil), // 38: pullonce.rollout.RetainReply.Decision
 }
 var file_proto_rollout_rollout_proto_depIdxs = []int32{
-	31, // 0: pullonce.rollout.Engine.tags:type_name -> pullonce.rollout.Engine.TagsEntry
-	32, // 1: pullonce.rollout.Engine.running:type_name -> pullonce.rollout.Engine.RunningEntry
+	33, // 0: pullonce.rollout.Engine.tags:type_name -> pullonce.rollout.Engine.TagsEntry
+	34, // 1: pullonce.rollout.Engine.running:type_name -> pullonce.rollout.Engine.RunningEntry
 	5,  // 2: pullonce.rollout.HostRequest.warmup:type_name -> pullonce.rollout.Warmup
-	21, // 3: pullonce.rollout.Warmup.hosts:type_name -> pullonce.rollout.Hosts
+	23, // 3: pullonce.rollout.Warmup.hosts:type_name -> pullonce.rollout.Hosts
 	0,  // 4: pullonce.rollout.HostReply.step:type_name -> pullonce.rollout.HostReply.Step
 	3,  // 5: pullonce.rollout.HostReply.engine:type_name -> pullonce.rollout.Engine
 	3,  // 6: pullonce.rollout.SyncReply.engine:type_name -> pullonce.rollout.Engine
 	14, // 7: pullonce.rollout.ListStoredReply.images:type_name -> pullonce.rollout.ListedImage
 	3,  // 8: pullonce.rollout.ListStoredReply.engine:type_name -> pullonce.rollout.Engine
 	14, // 9: pullonce.rollout.ListHostedReply.images:type_name -> pullonce.rollout.ListedImage
-	33, // 10: pullonce.rollout.ListHostedReply.keeps:type_name -> pullonce.rollout.ListHostedReply.Keep
-	34, // 11: pullonce.rollout.WatchReply.layers:type_name -> pullonce.rollout.WatchReply.Layer
-	35, // 12: pullonce.rollout.WatchReply.from_peers:type_name -> pullonce.rollout.WatchReply.FromPeersEntry
+	35, // 10: pullonce.rollout.ListHostedReply.keeps:type_name -> pullonce.rollout.ListHostedReply.Keep
+	36, // 11: pullonce.rollout.WatchReply.layers:type_name -> pullonce.rollout.WatchReply.Layer
+	37, // 12: pullonce.rollout.WatchReply.from_peers:type_name -> pullonce.rollout.WatchReply.FromPeersEntry
 	3,  // 13: pullonce.rollout.WatchReply.engine:type_name -> pullonce.rollout.Engine
 	1,  // 14: pullonce.rollout.ChangeRequest.kind:type_name -> pullonce.rollout.ChangeRequest.Kind
-	21, // 15: pullonce.rollout.ChangeRequest.hosts:type_name -> pullonce.rollout.Hosts
-	22, // 16: pullonce.rollout.ChangeRequest.block:type_name -> pullonce.rollout.Block
-	36, // 17: pullonce.rollout.RetainReply.decisions:type_name -> pullonce.rollout.RetainReply.Decision
+	23, // 15: pullonce.rollout.ChangeRequest.hosts:type_name -> pullonce.rollout.Hosts
+	24, // 16: pullonce.rollout.ChangeRequest.block:type_name -> pullonce.rollout.Block
+	38, // 17: pullonce.rollout.RetainReply.decisions:type_name -> pullonce.rollout.RetainReply.Decision
 	2,  // 18: pullonce.rollout.SlotRequest.action:type_name -> pullonce.rollout.SlotRequest.Action
 	4,  // 19: pullonce.rollout.Rollout.Check:input_type -> pullonce.rollout.HostRequest
 	4,  // 20: pullonce.rollout.Rollout.Progress:input_type -> pullonce.rollout.HostRequest
@@ -2445,29 +2531,31 @@ var file_proto_rollout_rollout_proto_depIdxs = []int32{
 	11, // 23: pullonce.rollout.Rollout.LastKnown:input_type -> pullonce.rollout.LastKnownRequest
 	13, // 24: pullonce.rollout.Rollout.ListStored:input_type -> pullonce.rollout.ListRequest
 	13, // 25: pullonce.rollout.Rollout.ListTagged:input_type -> pullonce.rollout.ListRequest
-	17, // 26: pullonce.rollout.Rollout.Watch:input_type -> pullonce.rollout.WatchRequest
-	19, // 27: pullonce.rollout.Rollout.RemoveCached:input_type -> pullonce.rollout.RemoveCachedRequest
-	23, // 28: pullonce.rollout.Rollout.Change:input_type -> pullonce.rollout.ChangeRequest
-	13, // 29: pullonce.rollout.Rollout.ListHosted:input_type -> pullonce.rollout.ListRequest
-	25, // 30: pullonce.rollout.Rollout.Retain:input_type -> pullonce.rollout.RetainRequest
-	27, // 31: pullonce.rollout.Rollout.Slot:input_type -> pullonce.rollout.SlotRequest
-	29, // 32: pullonce.rollout.Rollout.Running:input_type -> pullonce.rollout.RunningRequest
-	6,  // 33: pullonce.rollout.Rollout.Check:output_type -> pullonce.rollout.HostReply
-	6,  // 34: pullonce.rollout.Rollout.Progress:output_type -> pullonce.rollout.HostReply
-	8,  // 35: pullonce.rollout.Rollout.Sync:output_type -> pullonce.rollout.SyncReply
-	10, // 36: pullonce.rollout.Rollout.Resolve:output_type -> pullonce.rollout.ResolveReply
-	12, // 37: pullonce.rollout.Rollout.LastKnown:output_type -> pullonce.rollout.LastKnownReply
-	15, // 38: pullonce.rollout.Rollout.ListStored:output_type -> pullonce.rollout.ListStoredReply
-	15, // 39: pullonce.rollout.Rollout.ListTagged:output_type -> pullonce.rollout.ListStoredReply
-	18, // 40: pullonce.rollout.Rollout.Watch:output_type -> pullonce.rollout.WatchReply
-	20, // 41: pullonce.rollout.Rollout.RemoveCached:output_type -> pullonce.rollout.RemoveCachedReply
-	24, // 42: pullonce.rollout.Rollout.Change:output_type -> pullonce.rollout.ChangeReply
-	16, // 43: pullonce.rollout.Rollout.ListHosted:output_type -> pullonce.rollout.ListHostedReply
-	26, // 44: pullonce.rollout.Rollout.Retain:output_type -> pullonce.rollout.RetainReply
-	28, // 45: pullonce.rollout.Rollout.Slot:output_type -> pullonce.rollout.SlotReply
-	30, // 46: pullonce.rollout.Rollout.Running:output_type -> pullonce.rollout.RunningReply
-	33, // [33:47] is the sub-list for method output_type
-	19, // [19:33] is the sub-list for method input_type
+	19, // 26: pullonce.rollout.Rollout.Watch:input_type -> pullonce.rollout.WatchRequest
+	17, // 27: pullonce.rollout.Rollout.Deployments:input_type -> pullonce.rollout.DeploymentsRequest
+	21, // 28: pullonce.rollout.Rollout.RemoveCached:input_type -> pullonce.rollout.RemoveCachedRequest
+	25, // 29: pullonce.rollout.Rollout.Change:input_type -> pullonce.rollout.ChangeRequest
+	13, // 30: pullonce.rollout.Rollout.ListHosted:input_type -> pullonce.rollout.ListRequest
+	27, // 31: pullonce.rollout.Rollout.Retain:input_type -> pullonce.rollout.RetainRequest
+	29, // 32: pullonce.rollout.Rollout.Slot:input_type -> pullonce.rollout.SlotRequest
+	31, // 33: pullonce.rollout.Rollout.Running:input_type -> pullonce.rollout.RunningRequest
+	6,  // 34: pullonce.rollout.Rollout.Check:output_type -> pullonce.rollout.HostReply
+	6,  // 35: pullonce.rollout.Rollout.Progress:output_type -> pullonce.rollout.HostReply
+	8,  // 36: pullonce.rollout.Rollout.Sync:output_type -> pullonce.rollout.SyncReply
+	10, // 37: pullonce.rollout.Rollout.Resolve:output_type -> pullonce.rollout.ResolveReply
+	12, // 38: pullonce.rollout.Rollout.LastKnown:output_type -> pullonce.rollout.LastKnownReply
+	15, // 39: pullonce.rollout.Rollout.ListStored:output_type -> pullonce.rollout.ListStoredReply
+	15, // 40: pullonce.rollout.Rollout.ListTagged:output_type -> pullonce.rollout.ListStoredReply
+	20, // 41: pullonce.rollout.Rollout.Watch:output_type -> pullonce.rollout.WatchReply
+	18, // 42: pullonce.rollout.Rollout.Deployments:output_type -> pullonce.rollout.DeploymentsReply
+	22, // 43: pullonce.rollout.Rollout.RemoveCached:output_type -> pullonce.rollout.RemoveCachedReply
+	26, // 44: pullonce.rollout.Rollout.Change:output_type -> pullonce.rollout.ChangeReply
+	16, // 45: pullonce.rollout.Rollout.ListHosted:output_type -> pullonce.rollout.ListHostedReply
+	28, // 46: pullonce.rollout.Rollout.Retain:output_type -> pullonce.rollout.RetainReply
+	30, // 47: pullonce.rollout.Rollout.Slot:output_type -> pullonce.rollout.SlotReply
+	32, // 48: pullonce.rollout.Rollout.Running:output_type -> pullonce.rollout.RunningReply
+	34, // [34:49] is the sub-list for method output_type
+	19, // [19:34] is the sub-list for method input_type
 	19, // [19:19] is the sub-list for extension type_name
 	19, // [19:19] is the sub-list for extension extendee
 	0,  // [0:19] is the sub-list for field type_name
@@ -2484,7 +2572,7 @@ func file_proto_rollout_rollout_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_proto_rollout_rollout_proto_rawDesc), len(file_proto_rollout_rollout_proto_rawDesc)),
 			NumEnums:      3,
-			NumMessages:   34,
+			NumMessages:   36,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -31,6 +31,7 @@ const (
 	Rollout_ListStored_FullMethodName   = "/pullonce.rollout.Rollout/ListStored"
 	Rollout_ListTagged_FullMethodName   = "/pullonce.rollout.Rollout/ListTagged"
 	Rollout_Watch_FullMethodName        = "/pullonce.rollout.Rollout/Watch"
+	Rollout_Deployments_FullMethodName  = "/pullonce.rollout.Rollout/Deployments"
 	Rollout_RemoveCached_FullMethodName = "/pullonce.rollout.Rollout/RemoveCached"
 	Rollout_Change_FullMethodName       = "/pullonce.rollout.Rollout/Change"
 	Rollout_ListHosted_FullMethodName   = "/pullonce.rollout.Rollout/ListHosted"
@@ -60,6 +61,8 @@ type RolloutClient interface {
 	ListTagged(ctx context.Context, in *ListRequest, opts ...grpc.CallOption) (*ListStoredReply, error)
 	// Watch reports which pieces of the given blobs the node has, and where they came from.
 	Watch(ctx context.Context, in *WatchRequest, opts ...grpc.CallOption) (*WatchReply, error)
+	// Deployments returns the records of the recent deployments. Only servers provide it.
+	Deployments(ctx context.Context, in *DeploymentsRequest, opts ...grpc.CallOption) (*DeploymentsReply, error)
 	// RemoveCached deletes an upstream image from the node's cache.
 	RemoveCached(ctx context.Context, in *RemoveCachedRequest, opts ...grpc.CallOption) (*RemoveCachedReply, error)
 	// Change pins, warms, blocks, retags or removes images.
@@ -162,6 +165,16 @@ func (c *rolloutClient) Watch(ctx context.Context, in *WatchRequest, opts ...grp
 	return out, nil
 }
 
+func (c *rolloutClient) Deployments(ctx context.Context, in *DeploymentsRequest, opts ...grpc.CallOption) (*DeploymentsReply, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(DeploymentsReply)
+	err := c.cc.Invoke(ctx, Rollout_Deployments_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *rolloutClient) RemoveCached(ctx context.Context, in *RemoveCachedRequest, opts ...grpc.CallOption) (*RemoveCachedReply, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(RemoveCachedReply)
@@ -243,6 +256,8 @@ type RolloutServer interface {
 	ListTagged(context.Context, *ListRequest) (*ListStoredReply, error)
 	// Watch reports which pieces of the given blobs the node has, and where they came from.
 	Watch(context.Context, *WatchRequest) (*WatchReply, error)
+	// Deployments returns the records of the recent deployments. Only servers provide it.
+	Deployments(context.Context, *DeploymentsRequest) (*DeploymentsReply, error)
 	// RemoveCached deletes an upstream image from the node's cache.
 	RemoveCached(context.Context, *RemoveCachedRequest) (*RemoveCachedReply, error)
 	// Change pins, warms, blocks, retags or removes images.
@@ -288,6 +303,9 @@ func (UnimplementedRolloutServer) ListTagged(context.Context, *ListRequest) (*Li
 }
 func (UnimplementedRolloutServer) Watch(context.Context, *WatchRequest) (*WatchReply, error) {
 	return nil, status.Error(codes.Unimplemented, "method Watch not implemented")
+}
+func (UnimplementedRolloutServer) Deployments(context.Context, *DeploymentsRequest) (*DeploymentsReply, error) {
+	return nil, status.Error(codes.Unimplemented, "method Deployments not implemented")
 }
 func (UnimplementedRolloutServer) RemoveCached(context.Context, *RemoveCachedRequest) (*RemoveCachedReply, error) {
 	return nil, status.Error(codes.Unimplemented, "method RemoveCached not implemented")
@@ -472,6 +490,24 @@ func _Rollout_Watch_Handler(srv interface{}, ctx context.Context, dec func(inter
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Rollout_Deployments_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(DeploymentsRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(RolloutServer).Deployments(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Rollout_Deployments_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(RolloutServer).Deployments(ctx, req.(*DeploymentsRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _Rollout_RemoveCached_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(RemoveCachedRequest)
 	if err := dec(in); err != nil {
@@ -618,6 +654,10 @@ var Rollout_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "Watch",
 			Handler:    _Rollout_Watch_Handler,
+		},
+		{
+			MethodName: "Deployments",
+			Handler:    _Rollout_Deployments_Handler,
 		},
 		{
 			MethodName: "RemoveCached",

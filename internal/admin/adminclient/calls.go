@@ -210,7 +210,9 @@ func (c *Client) EngineOrders(ctx context.Context, r p2pengineapi.Report) (p2pen
 func (c *Client) RunImageCommand(
 	ctx context.Context, command imageapi.Command, q imageapi.Request,
 ) (adminapi.ImageResult, error) {
-	return postJSON[adminapi.ImageResult](ctx, c, "/v1/images/"+string(command), q)
+	scoped := *c
+	scoped.deployment = q.Deployment.String()
+	return postJSON[adminapi.ImageResult](ctx, &scoped, "/v1/images/"+string(command), q)
 }
 
 func layerParams(q p2pengineapi.LayerQuery) string {

@@ -23,6 +23,7 @@ import (
 	"time"
 
 	"github.com/pullonce/pullonce/internal/admin/adminapi"
+	"github.com/pullonce/pullonce/internal/imageapi"
 )
 
 const (
@@ -53,6 +54,8 @@ type Client struct {
 	base    string // prefix of all URLs
 	http    *http.Client
 	creds   *Credentials // nil unless the connection uses TLS
+
+	deployment string // value of imageapi.DeploymentHeader, if any
 }
 
 // UnreachableError is returned when no node responds at an address.
@@ -269,6 +272,9 @@ func (c *Client) send(ctx context.Context, method, path string, data io.Reader, 
 	}
 
 	req.Header.Set("User-Agent", c.UserAgent)
+	if c.deployment != "" {
+		req.Header.Set(imageapi.DeploymentHeader, c.deployment)
+	}
 	if c.creds != nil {
 		req.SetBasicAuth(c.creds.User, c.creds.Password)
 	}

@@ -48,6 +48,7 @@ func (h *Handler) deployRoutes() map[string]endpoint {
 		imageapi.SetKeep:      true,
 		imageapi.Unkeep:       true,
 		imageapi.Progress:     false,
+		imageapi.Report:       false, // must work without a quorum
 		imageapi.Inspect:      false,
 		imageapi.History:      false,
 		imageapi.Previous:     false,

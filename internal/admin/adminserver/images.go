@@ -36,7 +36,7 @@ func (h *Handler) imageRoutes() map[string]endpoint {
 	}
 
 	for _, c := range []imageapi.Command{
-		imageapi.Progress, imageapi.List, imageapi.Inspect, imageapi.History, imageapi.Previous,
+		imageapi.Progress, imageapi.Report, imageapi.List, imageapi.Inspect, imageapi.History, imageapi.Previous,
 	} {
 		routes["POST /v1/images/"+string(c)] = endpoint{
 			operatorOnly: true,
@@ -55,6 +55,11 @@ func (h *Handler) imageCommand(c imageapi.Command) call {
 			return nil, err
 		}
 		if err := c.CheckFields(q); err != nil {
+			return nil, badRequest("%v", err)
+		}
+
+		var err error
+		if q.Deployment, err = imageapi.ParseDeployment(r.Header.Get(imageapi.DeploymentHeader)); err != nil {
 			return nil, badRequest("%v", err)
 		}
 

@@ -14,6 +14,7 @@ func TestImageCommandsRejectUnusedFields(t *testing.T) {
 	accepted := map[string]string{
 		"warm":     warm,
 		"progress": warm + " if_pinned",
+		"report":   "images outcome",
 		"keep":     "images hosts platforms engine parallel",
 		"pin":      "images ttl_seconds if_pinned",
 		"block":    "images reason keep_pins",
@@ -25,6 +26,7 @@ func TestImageCommandsRejectUnusedFields(t *testing.T) {
 
 	fields := []struct{ name, value, empty string }{
 		{"images", `["app:1"]`, `[]`},
+		{"outcome", `{"result": "running"}`, `{}`},
 		{"hosts", `"node-0"`, `""`},
 		{"platforms", `["linux/arm64"]`, `[]`},
 		{"min_hosts_percent", `50`, `0`},

@@ -31,7 +31,7 @@ var operations = []struct {
 	{"GET /readyz", "Check whether the node has joined its farm and is ready", nil, adminapi.Health{}},
 	{"GET /metrics", "Get this node's Prometheus metrics", nil, "text/plain"},
 	{
-		"GET /v1/events?images=true&image=NAME",
+		"GET /v1/events?images=true&image=NAME&deployment=latest&audit=true",
 		"Stream the dashboard's data over a WebSocket", nil, "application/json",
 	},
 	{"GET /v1/status?timeout=2s&brief=false", "Get the status of all members", nil, adminapi.FarmStatus{}},
@@ -70,6 +70,7 @@ var operations = []struct {
 	{"POST /v1/users/permissions", "Replace user permissions", "text/plain", adminapi.Permissions{}},
 	{"POST /v1/images/warm", "Preload images on hosts", imageapi.Request{}, adminapi.ImageResult{}},
 	{"POST /v1/images/progress", "Get the progress of a warm-up job", imageapi.Request{}, adminapi.ImageResult{}},
+	{"POST /v1/images/report", "Report the result of a deployment", imageapi.Request{}, adminapi.ImageResult{}},
 	{
 		"POST /v1/images/release-holds", "Release the holds placed by a failed deployment",
 		imageapi.Request{},

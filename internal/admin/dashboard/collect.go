@@ -8,6 +8,7 @@ import (
 
 	"github.com/pullonce/pullonce/internal/admin/adminapi"
 	"github.com/pullonce/pullonce/internal/admin/adminserver"
+	"github.com/pullonce/pullonce/internal/audit"
 	"github.com/pullonce/pullonce/internal/imageapi"
 	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/internal/support/iolock"
@@ -17,7 +18,7 @@ import (
 const (
 	statusLifetime = 5 * time.Second
 	listLifetime   = 10 * time.Second
-	swarmLifetime  = time.Second // while a host is downloading the image
+	swarmLifetime  = time.Second // while a host is downloading the image, or a deployment is running
 )
 
 // A list of images is cached for another listLifetime for every imagesPerLifetime images, up to imageapi.MaxListed. A
@@ -53,6 +54,12 @@ func (c *cached[T]) get(current revision, query func() (T, time.Duration, error)
 		c.revision = max(c.revision, current.number)
 	}
 	return c.value, time.Until(c.expires), c.err
+}
+
+// A swarmKey identifies an image by repository and digest, and optionally one of its deployments.
+type swarmKey struct {
+	image      oci.Image
+	deployment string
 }
 
 // A cachedSwarm caches an image's layers and each host's download progress.
@@ -92,10 +99,9 @@ func (d *Dashboard) images(ctx context.Context, who viewer) (listView, time.Dura
 			l.WithoutHosted = true
 			l.Result, err = d.deps.Images.List(ctx, imageapi.Request{Kind: imageapi.Cached})
 		}
-		d.notePulls(l.Images)
 
 		lifetimes := 1 + min(len(l.Images), imageapi.MaxListed)/imagesPerLifetime
-		return d.newListView(l), d.scaled(time.Duration(lifetimes) * listLifetime), err
+		return newListView(l), d.scaled(time.Duration(lifetimes) * listLifetime), err
 	})
 	switch {
 	case err != nil || who == operatorViewer:
@@ -105,7 +111,7 @@ func (d *Dashboard) images(ctx context.Context, who viewer) (listView, time.Dura
 	}
 
 	return d.public.get(current, func() (listView, time.Duration, error) {
-		return d.newListView(d.onlyPublic(ctx, all.Listing)), lifetime, nil
+		return newListView(d.onlyPublic(ctx, all.Listing)), lifetime, nil
 	})
 }
 
@@ -115,21 +121,7 @@ func (d *Dashboard) onlyPublic(ctx context.Context, l imageapi.Listing) imageapi
 	ctx, cancel := context.WithTimeout(ctx, collectTimeout)
 	defer cancel()
 
-	isHidden := func(image oci.Image) bool {
-		if slices.ContainsFunc(l.Blocks, func(b imageapi.Block) bool { return b.Covers(image) }) {
-			return true
-		}
-
-		public, known := d.isPublic.Get(image)
-		if !known && ctx.Err() == nil {
-			public = d.deps.IsPublic(ctx, image)
-			if ctx.Err() == nil {
-				d.isPublic.Set(image, public)
-			}
-		}
-		return !public
-	}
-
+	isHidden := func(image oci.Image) bool { return d.isHidden(ctx, l.Blocks, image) }
 	images := slices.DeleteFunc(slices.Clone(l.Images), func(i imageapi.Image) bool { return isHidden(i.Name) })
 	pins := slices.DeleteFunc(slices.Clone(l.Pins), func(p imageapi.Pin) bool { return isHidden(p.Name) })
 
@@ -144,9 +136,24 @@ func (d *Dashboard) onlyPublic(ctx context.Context, l imageapi.Listing) imageapi
 	}
 }
 
+// isHidden reports whether an image is blocked, or is not known to be public when ctx is done.
+func (d *Dashboard) isHidden(ctx context.Context, blocks []imageapi.Block, image oci.Image) bool {
+	if image.Digest.IsZero() || slices.ContainsFunc(blocks, func(b imageapi.Block) bool { return b.Covers(image) }) {
+		return true
+	}
+
+	public, known := d.isPublic.Get(image)
+	if !known && ctx.Err() == nil {
+		public = d.deps.IsPublic(ctx, image)
+		if ctx.Err() == nil {
+			d.isPublic.Set(image, public)
+		}
+	}
+	return !public
+}
+
 // swarm returns each host's download progress for an image, and the time until that data expires. It ignores the tag
-// in name, because a deployment gains its tag only when it completes. It returns errNoImage if the viewer is not
-// allowed to see the image.
+// in name. It returns errNoImage if the viewer is not allowed to see the image.
 func (d *Dashboard) swarm(ctx context.Context, who viewer, name string) (swarmView, time.Duration, error) {
 	image, err := oci.ParseImage(name)
 	if err != nil || image.Digest.IsZero() {
@@ -154,22 +161,28 @@ func (d *Dashboard) swarm(ctx context.Context, who viewer, name string) (swarmVi
 	}
 	image = image.ByDigest()
 
-	current := d.imageRevisions.current()
 	l, _, _ := d.images(ctx, who)
 	if !slices.ContainsFunc(l.Images, func(i imageapi.Image) bool { return i.Name.ByDigest() == image }) {
 		return swarmView{}, statusLifetime, errNoImage
 	}
+	return d.watch(ctx, l.Images, image, audit.Event{})
+}
 
-	c, ok := d.swarms.Get(image)
-	if !ok {
-		c = &cachedSwarm{}
-		d.swarms.Set(image, c)
-	}
+// watch implements swarm for an image that the viewer may see. deployment may be zero; see rollout.Operator.Watch.
+func (d *Dashboard) watch(
+	ctx context.Context, listed []imageapi.Image, image oci.Image, deployment audit.Event,
+) (swarmView, time.Duration, error) {
+	current := d.imageRevisions.current()
+	c := d.swarms.GetOrSet(swarmKey{image, deployment.ID}, &cachedSwarm{})
+	isRunning := deployment.Result == audit.Running
 
 	layers, lifetime, err := c.layers.get(current, func() (imageapi.Swarm, time.Duration, error) {
 		ctx, cancel := context.WithTimeout(ctx, collectTimeout)
 		defer cancel()
 		s, err := d.deps.Images.Layers(ctx, image)
+		if err != nil && isRunning { // the hosts are about to fetch the manifests
+			return s, d.scaled(swarmLifetime), err
+		}
 		return s, d.scaled(listLifetime), err // cache briefly, because a host may pull another platform later
 	})
 	if err != nil {
@@ -177,7 +190,10 @@ func (d *Dashboard) swarm(ctx context.Context, who viewer, name string) (swarmVi
 	}
 
 	return c.hosts.get(current, func() (swarmView, time.Duration, error) {
-		s := newSwarmView(d.deps.Images.Watch(ctx, layers), d.uploadTargets(l.Images, image))
+		s := newSwarmView(d.deps.Images.Watch(ctx, layers, deployment), d.uploadTargets(listed, image))
+		if isRunning {
+			return s, d.scaled(swarmLifetime), nil
+		}
 		for _, h := range s.Hosts {
 			if slices.ContainsFunc(h.Layers, func(l imageapi.LayerProgress) bool { return l.Receiving }) {
 				return s, d.scaled(swarmLifetime), nil

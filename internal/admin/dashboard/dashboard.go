@@ -13,10 +13,10 @@ import (
 	"net/http"
 	"path"
 	"sync"
-	"sync/atomic"
 	"time"
 
 	"github.com/pullonce/pullonce/internal/admin/adminserver"
+	"github.com/pullonce/pullonce/internal/audit"
 	"github.com/pullonce/pullonce/internal/imageapi"
 	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/internal/support/lru"
@@ -37,15 +37,17 @@ const maxStreams = 32
 // Images describes the images of the whole farm. rollout.Operator implements it.
 type Images interface {
 	List(ctx context.Context, q imageapi.Request) (imageapi.Result, error)
-	Deployments() map[oci.Image]time.Time
+	Deployments(ctx context.Context) ([]audit.Event, error)
 	Layers(ctx context.Context, image oci.Image) (imageapi.Swarm, error)
-	Watch(ctx context.Context, layers imageapi.Swarm) imageapi.Swarm
+	Watch(ctx context.Context, layers imageapi.Swarm, deployment audit.Event) imageapi.Swarm
 }
 
 // Deps holds a Dashboard's data sources.
 type Deps struct {
 	Farm   adminserver.Farm
 	Images Images
+	// Events returns the farm's changes; see catalog.Catalog.Events.
+	Events func(ctx context.Context, f audit.Filter) (events []audit.Event, isStale bool, _ error)
 	// IsPublic reports whether an anonymous client of this host could pull the image. It may block.
 	IsPublic func(ctx context.Context, image oci.Image) bool
 }
@@ -59,11 +61,11 @@ type Dashboard struct {
 
 	statusRevisions, imageRevisions *revisions
 
-	pulled atomic.Pointer[pulledImage] // nil until notePulls has found a deployment
-
 	status      cached[statusView]
 	all, public cached[listView]
-	swarms      *lru.Cache[oci.Image, *cachedSwarm]
+	deployments cached[[]audit.Event]
+	audit       cached[auditView]
+	swarms      *lru.Cache[swarmKey, *cachedSwarm]
 	isPublic    *lru.Cache[oci.Image, bool]
 }
 
@@ -77,7 +79,7 @@ func New(deps Deps) *Dashboard {
 			operatorViewer: make(chan struct{}, maxStreams),
 		},
 		closed:   make(chan struct{}),
-		swarms:   lru.New[oci.Image, *cachedSwarm](maxStreams, time.Hour),
+		swarms:   lru.New[swarmKey, *cachedSwarm](maxStreams*maxSwarms, time.Hour),
 		isPublic: lru.New[oci.Image, bool](imageapi.MaxListed, time.Minute),
 
 		statusRevisions: newRevisions(),

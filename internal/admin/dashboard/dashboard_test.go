@@ -19,6 +19,7 @@ import (
 	"github.com/pullonce/pullonce/internal/admin/adminapi"
 	"github.com/pullonce/pullonce/internal/admin/adminserver"
 	"github.com/pullonce/pullonce/internal/admin/dashboard"
+	"github.com/pullonce/pullonce/internal/audit"
 	"github.com/pullonce/pullonce/internal/farm/member"
 	"github.com/pullonce/pullonce/internal/imageapi"
 	"github.com/pullonce/pullonce/internal/oci"
@@ -27,19 +28,21 @@ import (
 const token, local = "0123456789abcdef", "127.0.0.1:1"
 
 // farm is a fake backend that counts calls to List. It lists a public, a private and a blocked public image, all
-// pinned. The private image is the latest deployment, and its name also appears in KeepRules and Blocks.
+// pinned. The private image's name also appears in KeepRules and Blocks.
 type farm struct {
 	adminserver.Farm
+	deployments []audit.Event
 	listCalls   atomic.Int64
 	otherImages int // the number of additional images to list
 }
 
 func (*farm) NodeStatus() adminapi.NodeStatus { return adminapi.NodeStatus{ID: "a"} }
 
-func (*farm) Members() []member.Member                                 { return []member.Member{{ID: "a"}} }
-func (*farm) FarmSavings(*adminapi.FarmStatus) adminapi.Savings        { return adminapi.Savings{} }
-func (*farm) Pins(context.Context, bool) ([]imageapi.Pin, int)         { return nil, 0 }
-func (*farm) Watch(_ context.Context, s imageapi.Swarm) imageapi.Swarm { return s }
+func (*farm) Members() []member.Member                          { return []member.Member{{ID: "a"}} }
+func (*farm) FarmSavings(*adminapi.FarmStatus) adminapi.Savings { return adminapi.Savings{} }
+func (*farm) Pins(context.Context, bool) ([]imageapi.Pin, int)  { return nil, 0 }
+
+func (*farm) Watch(_ context.Context, s imageapi.Swarm, _ audit.Event) imageapi.Swarm { return s }
 
 func (*farm) GatherStatus(context.Context, []member.Member) map[string]adminapi.NodeStatus {
 	return nil
@@ -49,9 +52,7 @@ func (*farm) MissingHosts(context.Context) adminapi.MissingHosts { return admina
 
 func (*farm) CatalogStatus() adminapi.CatalogStatus { return adminapi.CatalogStatus{} }
 
-func (*farm) Deployments() map[oci.Image]time.Time {
-	return map[oci.Image]time.Time{imageAt("team/secret").ByDigest(): time.Now()}
-}
+func (f *farm) Deployments(context.Context) ([]audit.Event, error) { return f.deployments, nil }
 
 func imageAt(path string) oci.Image {
 	repository := oci.Repository{Upstream: oci.DockerHub, Path: path}
@@ -91,9 +92,12 @@ func serveDashboard(f *farm, lifetime time.Duration) (http.Handler, *dashboard.D
 	cfg.Token = token
 	api := adminserver.New(cfg, nil, nil, slog.New(slog.DiscardHandler))
 
-	d := dashboard.New(dashboard.Deps{Farm: f, Images: f, IsPublic: func(_ context.Context, i oci.Image) bool {
-		return i.Repository.Path != "team/secret"
-	}})
+	d := dashboard.New(dashboard.Deps{
+		Farm:     f,
+		Images:   f,
+		Events:   func(context.Context, audit.Filter) ([]audit.Event, bool, error) { return f.deployments, false, nil },
+		IsPublic: func(_ context.Context, i oci.Image) bool { return i.Repository.Path != "team/secret" },
+	})
 	d.Mount(api)
 	time.AfterFunc(lifetime, d.Close)
 	return api, d
@@ -157,8 +161,8 @@ func TestEventStreamOmitsUnauthorizedImages(t *testing.T) {
 			from, token                   string
 			status, open, secret, blocked int
 		}{
-			{local, token, 101, 2, 7, 2},
-			{local, "", 101, 3, 0, 0},
+			{local, token, 101, 2, 6, 2},
+			{local, "", 101, 2, 0, 0},
 			{local, "wrong", 401, 0, 0, 0},
 			{"192.0.2.1:1", "", 101, 0, 0, 0},
 			{"192.0.2.1:1", token, 403, 0, 0, 0},

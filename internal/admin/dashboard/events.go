@@ -53,8 +53,8 @@ func viewerOf(r *http.Request, operator bool) viewer {
 // A topic produces one type of event. It returns the event's data and the time to wait before the next event.
 type topic func(context.Context) (data any, next time.Duration, err error)
 
-// topics returns the topics that r subscribes to, keyed by event name. "status" is always included, whereas "images"
-// and "swarm" are selected by query parameters.
+// topics returns the topics that r subscribes to, keyed by event name. "status" is always included, whereas the
+// others are selected by query parameters.
 func (d *Dashboard) topics(r *http.Request, who viewer) map[string]topic {
 	topics := map[string]topic{"status": func(ctx context.Context) (any, time.Duration, error) {
 		return d.farmStatus(ctx)
@@ -65,6 +65,14 @@ func (d *Dashboard) topics(r *http.Request, who viewer) map[string]topic {
 
 	if name := r.URL.Query().Get("image"); name != "" {
 		topics["swarm"] = func(ctx context.Context) (any, time.Duration, error) { return d.swarm(ctx, who, name) }
+	}
+	if id := r.URL.Query().Get("deployment"); id != "" {
+		topics["deployments"] = func(ctx context.Context) (any, time.Duration, error) {
+			return d.recentDeployments(ctx, who, id)
+		}
+	}
+	if r.URL.Query().Get("audit") == "true" {
+		topics["audit"] = func(ctx context.Context) (any, time.Duration, error) { return d.recentEvents(ctx, who) }
 	}
 
 	return topics

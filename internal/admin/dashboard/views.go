@@ -5,8 +5,8 @@ package dashboard
 
 import (
 	"github.com/pullonce/pullonce/internal/admin/adminapi"
+	"github.com/pullonce/pullonce/internal/audit"
 	"github.com/pullonce/pullonce/internal/imageapi"
-	"github.com/pullonce/pullonce/internal/oci"
 )
 
 // A statusView is the data of a "status" event.
@@ -49,17 +49,45 @@ func newStatusView(s *adminapi.FarmStatus) statusView {
 type listView struct {
 	imageapi.Listing
 	States []imageapi.State `json:"states,omitempty"` // parallel to Images
-	// Latest is the repository and digest of the most recent deployment among Images.
-	Latest oci.Image `json:"latest,omitzero"`
 }
 
-func (d *Dashboard) newListView(l imageapi.Listing) listView {
-	return listView{Listing: l, States: l.States(), Latest: latest(l.Images, d.startTimes())}
+func newListView(l imageapi.Listing) listView { return listView{Listing: l, States: l.States()} }
+
+// A recordView is an event of the farm's record.
+type recordView struct {
+	audit.Event
+	By string `json:"by,omitempty"` // empty if the viewer or this node may not know the actor
+}
+
+func newRecordView(e audit.Event) recordView {
+	if e.Actor == (audit.Actor{}) {
+		return recordView{Event: e}
+	}
+	return recordView{Event: e, By: e.Actor.String()}
+}
+
+// An auditView is the data of an "audit" event.
+type auditView struct {
+	Events []recordView `json:"events"` // newest first
+	Stale  bool         `json:"stale"`  // recent events may be missing, because there is no quorum
+}
+
+// A deploymentsView is the data of a "deployments" event.
+type deploymentsView struct {
+	Recent []recordView `json:"recent"` // newest first
+	// Hidden is the number of recent deployments that require the admin token. HiddenNewer of them are newer than the
+	// selected deployment.
+	Hidden      int `json:"hidden"`
+	HiddenNewer int `json:"hidden_newer"`
+
+	Selected *recordView `json:"selected,omitempty"`
+	Swarms   []swarmView `json:"swarms,omitempty"` // of the first images of Selected
 }
 
 // A swarmView is the data of a "swarm" event.
 type swarmView struct {
 	imageapi.Swarm
+	Error string `json:"error,omitempty"` // why there is no data, in deploymentsView.Swarms
 	// Ready of the Counted hosts have the image. These are the numbers that p2pctl warm prints.
 	Ready   int `json:"ready"`
 	Counted int `json:"counted"`

@@ -6,6 +6,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/pullonce/pullonce/internal/audit"
 	"github.com/pullonce/pullonce/internal/imageapi"
 	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/internal/rollout/p2pengineapi"
@@ -26,11 +27,30 @@ func openDeployment(t *testing.T, n *testfarm.Node, image string) deploymentPage
 	return firstEvent[deploymentPage](t, n, "unix", n.Config.AdminSocket, "image="+url.QueryEscape(image), "swarm")
 }
 
+// latestDeployment is like openDeployment, but returns the latest deployment and the page for its first image.
+func latestDeployment(t *testing.T, n *testfarm.Node) (audit.Event, deploymentPage) {
+	t.Helper()
+	time.Sleep(30 * time.Second)
+	page := firstEvent[struct {
+		Selected audit.Event
+		Swarms   []deploymentPage
+	}](t, n, "unix", n.Config.AdminSocket, "deployment=latest", "deployments")
+	if len(page.Swarms) == 0 {
+		t.Fatalf("%s shows no progress for the deployment %+v", n.Name(), page.Selected)
+	}
+	return page.Selected, page.Swarms[0]
+}
+
 func wantReadyOnPages(t *testing.T, f *testfarm.Farm, image oci.Image, ready, counted int) {
 	t.Helper()
 	for _, n := range f.Nodes {
-		if page := openDeployment(t, n, image.String()); page.Ready != ready || page.Counted != counted {
-			t.Errorf("%s shows %d of %d hosts ready; want %d of %d", n.Name(), page.Ready, page.Counted, ready, counted)
+		e, page := latestDeployment(t, n)
+		if e.Images[0].Digest != image.Digest || page.Ready != ready || page.Counted != counted {
+			t.Errorf("%s shows %v on %d of %d hosts; want %v on %d of %d",
+				n.Name(), e.Images, page.Ready, page.Counted, image, ready, counted)
+		}
+		if isServer := n == f.Nodes[0]; (e.Actor != audit.Actor{}) != isServer {
+			t.Errorf("%s shows the actor %+v; want one only on the server", n.Name(), e.Actor)
 		}
 	}
 }
@@ -76,6 +96,7 @@ func TestDashboardReadinessAfterFailedPin(t *testing.T) {
 		image := testfarm.WebImageRef(testfarm.PutImage(t, f, 3921, testfarm.Web, "stable", 2048))
 		testfarm.AttachP2pengine(t, f, f.Nodes[0]).Set(image, p2pengineapi.ImageState{Error: "not enough space"})
 		q := imageapi.Request{TTLSeconds: testfarm.Hour, Engine: true, Hold: true}
+		q.Deployment.Key = "key"
 		started := testfarm.RunImageCommand(t, f, imageapi.Warm, testfarm.WebStable, q)
 		awaitHolders(t, f, image.String(), 1)
 
@@ -147,10 +168,8 @@ func TestDashboardIgnoresKeepRulePolls(t *testing.T) {
 		testfarm.WarmAll(t, f, deployed.String(), testfarm.Hour)
 		time.Sleep(5 * time.Minute)
 
-		n := f.Nodes[0]
-		page := firstEvent[struct{ Latest oci.Image }](t, n, "unix", n.Config.AdminSocket, "images=true", "images")
-		if page.Latest != deployed {
-			t.Errorf("latest deployment = %v; want %v", page.Latest, deployed)
+		if e, _ := latestDeployment(t, f.Nodes[0]); !slices.Equal(e.Images, []oci.Image{deployed}) {
+			t.Errorf("latest deployment = %v; want %v", e.Images, deployed)
 		}
 	})
 }

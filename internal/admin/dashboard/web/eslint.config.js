@@ -5,7 +5,7 @@ import globals from 'globals';
 // These files have a denser style, and are not checked. Every other file is.
 const unchecked = [
   'build.js',
-  'src/{alarms,app,deployment,format,lists,model,overview,parts,pulls,state}.js',
+  'src/{alarms,app,format,lists,model,overview,parts,progress,pulls,state}.js',
   'test/{farm,figures,model,pages,screenshots}.js',
 ];
 

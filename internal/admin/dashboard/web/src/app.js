@@ -4,6 +4,7 @@ import { useLayoutEffect } from 'preact/hooks';
 import { Alarms } from './alarms.js';
 import { Notices } from './changes.js';
 import { Deployment } from './deployment.js';
+import { Events } from './events.js';
 import { clock } from './format.js';
 import { Catalog, Hosts, Images } from './lists.js';
 import { Overview } from './overview.js';
@@ -12,7 +13,7 @@ import { Pulls } from './pulls.js';
 import { hostName, offline, page, status } from './state.js';
 import { Unlock } from './unlock.js';
 
-const pages = Object.entries({ Overview, Deployment, Alarms, Hosts, Images, Pulls, Catalog });
+const pages = Object.entries({ Overview, Deployment, Alarms, Hosts, Images, Pulls, Catalog, Events });
 
 function App() {
   const [title, Page] = pages.find(([name]) => name.toLowerCase() === page.value) ?? pages[0], s = status.value;

@@ -1,115 +1,163 @@
-// The page that shows how one image spreads through the farm.
+// @ts-check
+// The page that shows the record of a deployment, or an image that the user has chosen.
 import { html } from 'htm/preact';
-import { bytes, count, duration, percent, rate, shortDigest, someOf, sum } from './format.js';
-import { BlockedNotice } from './imagestate.js';
-import { NoImages } from './lists.js';
-import { UPSTREAM, deployment, graph, rollout } from './model.js';
-import { findImage, hostLabels } from './names.js';
-import { Card, HostLink, Legend, Paged, Pending, Stat, Table, Bar } from './parts.js';
-import { DeploymentHeading, IncompleteFigures } from './selection.js';
-import { hostName, images, status, swarms, watched } from './state.js';
+import { deployments } from './documents.js';
+import { Digest, Result, Target, eventText, toneOf } from './events.js';
+import { clock, count, duration, sentence, shortName, someOf } from './format.js';
+import { ImageBadges } from './imagestate.js';
+import { findImage, withoutTag } from './names.js';
+import { Card, Empty, Pending, Table } from './parts.js';
+import { Progress } from './progress.js';
+import { images, link, params, swarms } from './state.js';
 
-const toneOf = h => (h.slow || h.error ? 'bad' : h.state === 'ready' ? 'good' : 'peer');
-const RADIUS = 25; // of a host in the picture
+/** @import { FarmEvent } from './types.js' */
 
-// arrow returns a path between the edges of two circles. It bends to the centre, and to one side so that the way back has its own path.
-function arrow(a, b) {
-  const via = { x: 0.27 * (a.x + b.x) + 0.07 * (b.y - a.y), y: 0.27 * (a.y + b.y) - 0.07 * (b.x - a.x) };
-  const edge = (p, gap) => {
-    const share = (RADIUS + gap) / Math.hypot(via.x - p.x, via.y - p.y);
-    return `${p.x + share * (via.x - p.x)},${p.y + share * (via.y - p.y)}`;
-  };
-  return `M${edge(a, 3)} Q${via.x},${via.y} ${edge(b, 14)}`;
+/** @param {string} name */
+function entryOf(name) {
+  return findImage(images.value?.images ?? [], name);
 }
 
-// Picture draws the upstream and the hosts on a circle, with an arrow for each pair that has exchanged bytes.
-function Picture({ hosts, upstream }) {
-  const { nodes, edges } = graph(hosts, 12), most = Math.max(...edges.map(e => e.bytes));
-  if (edges.some(e => e.from === UPSTREAM)) nodes.unshift({ id: UPSTREAM, label: upstream });
-  const at = new Map(nodes.map((n, i) => {
-    const angle = (2 * Math.PI * i) / nodes.length;
-    return [n.id, nodes.length > 1 ? { x: 222 * Math.sin(angle), y: -205 * Math.cos(angle) } : { x: 0, y: 0 }];
-  }));
-  const labels = hostLabels(nodes.map(n => n.name ?? n.id)), label = n => n.label ?? labels[nodes.indexOf(n)];
-  return html`<svg class="swarm" viewBox="-280 -262 560 524" role="img" aria-label="Diagram of image transfers between hosts. The host list provides the same information.">
-    ${['peer', 'upstream'].map(tone => html`<marker id=${tone} class=${tone} markerUnits="userSpaceOnUse" overflow="visible" orient="auto"><path d="M0,-4.5 8,0 0,4.5" /></marker>`)}
-    ${edges.sort((a, b) => b.key.localeCompare(a.key)).map(e => {
-      const d = arrow(at.get(e.from), at.get(e.to)), tone = e.from === UPSTREAM ? 'upstream' : 'peer', weight = e.bytes / most;
-      return html`<g key=${e.key} class="edge ${tone}"><title>${hostName(e.from)} to ${hostName(e.to)}: ${bytes(e.bytes)}</title>
-        <path d=${d} stroke-width=${0.8 + 5 * weight} opacity=${e.from === UPSTREAM ? 0.8 : 0.14 + 0.45 * weight} marker-end="url(#${tone})" />
-        ${e.active && html`<path class="dots" d=${d} stroke-width=${2.5 + 5 * weight} />`}</g>`;
-    })}
-    ${nodes.map(n => html`<g key=${n.id} class="node ${n.id === UPSTREAM ? 'upstream' : toneOf(n)}" transform="translate(${at.get(n.id).x} ${at.get(n.id).y})">
-      <title>${hostName(n.id)}</title><circle r=${RADIUS} />
-      <circle class="ring" r=${RADIUS} pathLength="1" stroke-dasharray=${n.share < 1 ? `${n.share} 1` : 'none'} transform="rotate(-90)" />
-      ${n.id === UPSTREAM ? html`<path d="M-7,8a6,6 0 0 1 -1,-12a8,8 0 0 1 15.5,1a5.5,5.5 0 0 1 0,11z" />`
-        : n.state === 'ready' ? html`<path d="M-9,0 -3,7 9,-7" />` : html`<text y="5">${n.state === 'silent' ? '?' : percent(n.share)}</text>`}
-      <text class="name" y=${at.get(n.id).y < -1 ? -36 : 46}>${label(n)}</text></g>`)}
-  </svg>`;
+/**
+ * Shows the state and the Pin button of a deployed image, but never those of another tag with the same digest.
+ * @param {{ name: string }} props
+ */
+function TagState({ name }) {
+  const entry = entryOf(name);
+  return entry?.name === name ? html`<${ImageBadges} image=${entry} />` : null;
 }
 
-// Pieces draws one block for each layer of a host.
-const Pieces = ({ layers, total }) => html`<div class="pieces">${layers.filter(l => l.size > total / 1000).map(l => {
-  const digits = [...(l.bytes === l.size ? '9' : (l.pieces ?? '0'))];
-  return html`<svg style=${{ flexGrow: l.size }} viewBox="0 0 ${digits.length} 1" preserveAspectRatio="none" aria-hidden="true">
-    ${digits.map((d, x) => d > 0 && html`<rect x=${x} width="1" height="1" opacity=${d / 9} />`)}</svg>`;
-})}</div>`;
-
-function Host({ host: h }) {
-  const from = someOf(h.sources.map(s => hostName(s.id)), 3);
-  const text = {
-    ready: 'ready', silent: 'unknown', idle: h.share === 1 ? 'cached, but not ready' : h.bytes ? `${percent(h.share)} cached, not pulling` : 'not pulling',
-    receiving: h.speed ? `${rate(h.speed)} · ${h.partly ? 'some layers only' : `${duration(h.left)} left`}` : 'receiving',
-  }[h.state];
-  return html`<li class="${toneOf(h)} ${h.state}">
-    <div class="line"><${HostLink} id=${h.id} /><small>${from && `from ${from}`}</small><span>${text}${h.uncounted && ' · not counted'}</span></div>
-    <${Pieces} ...${h} />${(h.error || h.slow) && html`<p class="cause">${h.error ?? `Slow: ${h.slow}`}</p>`}</li>`;
-}
-
-// Containers shows which digests of the image's repository the containers run.
-function Containers({ swarm }) {
-  const groups = rollout(swarm), total = sum(groups, g => g.hosts.length);
-  const version = g => (g.share === 1 ? 'selected version' : g.share > 0 ? 'mixed versions' : 'different version');
-  return total > 0 && html`<${Card} title="Running containers"><${Table} rows=${groups} text=${g => `${g.digests.join()} ${g.hosts.map(hostName).join(' ')}`} columns=${{
-    Digest: g => html`<code>${g.digests.map(shortDigest).join(' and ')}</code>`, Version: version,
-    Share: g => html`${count(g.hosts.length, 'host')}<${Bar} parts=${{ [g.share === 1 ? 'good' : 'peer']: g.hosts.length }} total=${total} />`,
-    Hosts: g => someOf(g.hosts.map(hostName), 10),
-  }} /><//>`;
-}
-
-function Progress({ swarm }) {
-  const hosts = deployment(swarm, swarms.value[0], status.value), receiving = hosts.filter(h => h.state === 'receiving');
-  const whole = receiving.filter(h => !h.partly), [last] = [...(whole.length ? whole : receiving)].sort((a, b) => b.left - a.left);
-  const fetched = swarm.upstream_bytes, shared = swarm.peer_bytes, amount = n => `${swarm.unrecorded ? 'at least ' : ''}${bytes(n)}`;
-  const late = sum(hosts, h => toneOf(h) === 'bad'), uncounted = hosts.length - swarm.counted;
-  const layers = swarm.layers.map((l, i) => ({
-    ...l, done: sum(swarm.hosts, h => h.layers?.[i].bytes === l.size), receiving: sum(swarm.hosts, h => !!h.layers?.[i].receiving),
-  }));
+/** @param {{ isLatest: boolean }} props */
+function Links({ isLatest }) {
+  const choices = images.value?.images;
   return html`
-    <div class="stats">
-      <${Stat} label="Hosts ready" value="${swarm.ready} of ${swarm.counted}" note="${receiving.length} receiving${late > 0 ? `, ${late} slow or failing` : ''}${uncounted > 0 ? `, ${uncounted} not counted` : ''}" />
-      <${Stat} label="Time left" value=${Number.isFinite(last?.left) ? duration(last.left) : '–'} note=${last ? `until ${hostName(last.id)} has all layers` : 'no downloads in progress'} />
-      <${Stat} label="From the upstream" value=${amount(fetched)} note="for an image of ${bytes(hosts[0].total)}" />
-      <${Stat} label="Shared between hosts" value=${amount(shared)} note="${percent(shared / (shared + fetched))} of ${swarm.unrecorded ? 'the recorded transfers' : 'all data transferred'}" />
+    <div class="row">
+      ${!isLatest && html`<a href="#deployment">Show the latest deployment</a>`}
+      ${choices && html`<a href="#images">Choose from ${count(choices.length, 'image')}</a>`}
+    </div>`;
+}
+
+/** @param {{ name: string }} props */
+function ChosenImage({ name }) {
+  const entry = entryOf(name);
+  const [reports] = swarms.value.values();
+  return html`
+    <div class="row">
+      <div class="row">
+        <h1>${shortName(entry?.name ?? name)}</h1>
+        <${Digest} name=${name} />
+        ${entry && html`<${ImageBadges} image=${entry} />`}
+      </div>
+      <${Links} isLatest=${false} />
     </div>
-    <${IncompleteFigures} ids=${swarm.unrecorded} />
-    <${Containers} swarm=${swarm} />
-    <div class="pair">
-      <${Card} title="Swarm" aside=${html`<${Legend} items=${{ upstream: 'from the upstream', peer: 'from another host' }} />`}>
-        <${Picture} hosts=${hosts} upstream=${swarm.image.split('/')[0]} /><//>
-      <${Card} title="Hosts" aside=${html`<small>each block is a layer</small>`}>
-        <${Paged} rows=${hosts} text=${h => `${hostName(h.id)} ${h.state}`}>${shown => html`<ul class="hosts">${shown.map(h => html`<${Host} key=${h.id} host=${h} />`)}</ul>`}<//><//>
+    <${Progress} reports=${images.value && reports} entry=${entry} />`;
+}
+
+/**
+ * Returns the command and options of a deployment, such as "warm --pin".
+ * @param {FarmEvent} event
+ */
+function commandOf({ action, hosts, deployment = {} }) {
+  const { pin, engine, platforms } = deployment;
+  return [
+    action,
+    pin && action !== 'rollback' && '--pin',
+    engine && '--engine',
+    hosts && `--hosts ${someOf(hosts.split(','), 5)}`,
+    platforms && `--platform ${platforms.join()}`,
+  ].filter(Boolean).join(' ');
+}
+
+/** @param {FarmEvent} event */
+function durationOf({ time, end }) {
+  return end && duration((Date.parse(end) - Date.parse(time)) / 1000);
+}
+
+/** @param {{ event: FarmEvent }} props */
+function Summary({ event }) {
+  const facts = [
+    `started ${clock(event.time)}${event.by ? ` by ${event.by}` : ''}`,
+    event.end && `took ${durationOf(event)}`,
+    `ID ${event.id}`,
+  ];
+  return html`
+    <section class="card alarm result ${toneOf(event)}">
+      <div class="row">
+        <div class="tags"><${Result} event=${event} /><code>${commandOf(event)}</code></div>
+        <small>${facts.filter(Boolean).join(' · ')}</small>
+      </div>
+      ${event.reason && html`<p>${sentence(event.reason)}</p>`}
+    </section>`;
+}
+
+/** @type {Record<string, (name: string) => unknown>} */
+const imageColumns = {
+  Image: name => (entryOf(name) ? html`<a href=${link('deployment', { image: name })}>${shortName(name)}</a>`
+    : shortName(name)),
+  Digest: name => html`<${Digest} name=${name} />`,
+  'Hosts that have it': name => {
+    const swarm = swarms.value.get(withoutTag(name))?.at(-1);
+    return swarm?.hosts && `${swarm.ready} of ${swarm.counted}`;
+  },
+  State: name => html`<${TagState} name=${name} />`,
+};
+
+/** @param {{ event: FarmEvent, isLatest: boolean, hiddenNewer: number }} props */
+function Selected({ event, isLatest, hiddenNewer }) {
+  const names = event.images ?? [];
+  const isSingle = names.length === 1;
+  const failure = toneOf(event) === 'bad' && event.deployment;
+  return html`
+    <div class="row">
+      <div class="row image">
+        <h1>${someOf(names.map(shortName), 3)}</h1>
+        ${isSingle && html`<${Digest} name=${names[0]} /><${TagState} name=${names[0]} />`}
+      </div>
+      <${Links} isLatest=${isLatest} />
     </div>
-    <${Card} title="Layers and config"><${Table} rows=${layers} text=${l => l.digest} columns=${{
-      Digest: l => html`<code>${shortDigest(l.digest)}</code>`, Size: l => bytes(l.size),
-      Hosts: l => html`${l.done} complete, ${l.receiving} receiving<${Bar} parts=${{ good: l.done, peer: l.receiving }} total=${hosts.length} />`,
-    }} /><//>`;
+    ${hiddenNewer > 0 && html`
+      <p class="card alarm warn">
+        ${count(hiddenNewer, 'newer deployment')} ${hiddenNewer === 1 ? 'is' : 'are'} hidden until you unlock this page.
+      </p>`}
+    <${Summary} event=${event} />
+    ${!isSingle && html`<${Card} title="Images"><${Table} rows=${names} text=${String} columns=${imageColumns} /><//>`}
+    ${[...swarms.value].map(([image, reports]) => html`
+      ${!isSingle && html`<h2>${names.filter(name => withoutTag(name) === image).map(shortName).join(', ')}</h2>`}
+      <${Progress} key=${image} reports=${reports} entry=${entryOf(image)} failure=${failure} />`)}`;
+}
+
+/** @type {Record<string, (event: FarmEvent) => unknown>} */
+const recentColumns = {
+  Started: event => html`<a href=${link('deployment', { id: event.id })}>${clock(event.time)}</a>`,
+  Images: event => html`<${Target} event=${event} />`,
+  Command: event => html`<code>${commandOf(event)}</code>`,
+  Result: event => html`<${Result} event=${event} />`,
+  Took: durationOf,
+};
+
+/** @param {number} hidden the number of deployments that require the admin token */
+function whyNoneIsSelected(hidden) {
+  const unlock = hidden > 0 ? `Unlock to see ${count(hidden, 'hidden deployment')}.` : '';
+  if (params.value.id) {
+    return html`This deployment is not in the list. ${unlock} For older deployments, run <code>p2pctl audit</code>.`;
+  }
+  return unlock || html`No deployments yet. Run <code>p2pctl warm</code>, or <a href="#images">choose an image</a>.`;
 }
 
 export function Deployment() {
-  const name = watched.value, swarm = swarms.value.at(-1), list = images.value;
-  if (!name) return html`<h1>Deployment</h1><${NoImages} />`;
-  const image = findImage(list?.images ?? [], name), heading = html`<${DeploymentHeading} name=${name} image=${image} list=${list} />`;
-  if (image?.state.blocked) return html`${heading}<${BlockedNotice} state=${image.state} />${swarm?.hosts && html`<${Containers} swarm=${swarm} />`}`;
-  return html`${heading}${swarm?.hosts && list ? html`<${Progress} swarm=${swarm} />` : html`<${Pending} of=${swarm} />`}`;
+  if (params.value.image) {
+    return html`<${ChosenImage} name=${params.value.image} />`;
+  }
+  if (!deployments.value?.recent) {
+    return html`<h1>Deployment</h1><${Pending} of=${deployments.value} />`;
+  }
+
+  const { recent, selected, hidden, hidden_newer: hiddenNewer } = deployments.value;
+  return html`
+    ${selected
+      ? html`<${Selected} event=${selected} isLatest=${selected.id === recent[0].id} hiddenNewer=${hiddenNewer} />`
+      : html`<h1>Deployment</h1><${Empty}>${whyNoneIsSelected(hidden)}<//>`}
+    ${recent.length > 0 && html`
+      <${Card} title="Recent deployments">
+        <${Table} first=${10} rows=${recent} text=${eventText} columns=${recentColumns} />
+      <//>`}`;
 }

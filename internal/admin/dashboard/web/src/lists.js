@@ -73,7 +73,7 @@ const gaps = list => [
   list.failed && `${count(list.failed.length, 'host')} did not respond.`, list.truncated && 'The list is truncated because there are too many images.',
 ].filter(Boolean).join(' ');
 
-export const NoImages = () => (!images.value || images.value.error ? html`<${Pending} of=${images.value} />`
+const NoImages = () => (!images.value || images.value.error ? html`<${Pending} of=${images.value} />`
   : html`<${Empty}>${gaps(images.value) || 'No images yet. Pull an image on any host to see it here.'}<//>`);
 
 export function Images() {

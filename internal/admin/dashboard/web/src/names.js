@@ -6,7 +6,7 @@
 const MAX_LABEL_LENGTH = 18;
 
 /**
- * Returns an image's repository and digest. These identify a deployment, which may gain or lose its tag.
+ * Returns an image's repository and digest. These identify its layers, whichever tags it has.
  * @param {string} name
  */
 export function withoutTag(name) {
@@ -14,7 +14,7 @@ export function withoutTag(name) {
 }
 
 /**
- * Returns the entry that describes a deployment best: the one with exactly this name, or else a pinned one.
+ * Returns the entry that describes an image best: the one with exactly this name, or else a pinned one.
  * @param {Image[]} images
  * @param {string} name
  */

@@ -1,7 +1,7 @@
 // The state of the page, and the connection to the node.
 import { computed, effect, signal } from '@preact/signals';
 import { useEffect, useRef, useState } from 'preact/hooks';
-import { images, status } from './documents.js';
+import { audit, deployments, images, status } from './documents.js';
 import { collator, linkRates } from './model.js';
 import { PROXY_PROBLEM, receiveEvents } from './socket.js';
 
@@ -14,16 +14,13 @@ export const params = computed(() => Object.fromEntries(new URLSearchParams(hash
 export const link = (name, query) => `#${name}?${new URLSearchParams(query)}`;
 export const token = signal(''), offline = signal('');
 export { images, status };
-export const swarms = signal([]); // the latest events, the oldest first
+export const swarms = signal(new Map()); // the latest reports on each image, the oldest first
 export const rates = signal([]); // of [time, to engines, from upstreams]
 
 // hostName returns what people call the host with that ID.
 const names = computed(() => new Map(status.value?.members.map(m => [m.id, m.name])));
 export const hostName = id => names.value.get(id) || id.trim();
 export const byName = (a, b) => collator.compare(hostName(a.id), hostName(b.id));
-
-// watched is the image of the deployment page. Without a choice, it is the latest deployment.
-export const watched = computed(() => params.value.image || images.value?.latest);
 
 // request returns the response of the API. For an error response, it throws the API's message and status.
 export async function request(path, options, secret = token.peek()) {
@@ -49,9 +46,17 @@ export function useDocument(path) {
   return response.key === key ? response.value : undefined;
 }
 
+// noteSwarms keeps the reports on these images, and drops all others.
+function noteSwarms(reports = []) {
+  const earlier = s => (swarms.value.get(s.image) ?? []).filter(old => old.hosts && old.at !== s.at).slice(-8);
+  swarms.value = new Map(reports.map(s => [s.image, [...earlier(s), s]]));
+}
+
 const handlers = {
   images(data) { images.value = { ...data, images: data.images?.map((image, i) => ({ ...image, state: data.states[i] })) }; },
-  swarm(data) { swarms.value = [...swarms.value.filter(s => s.image === data.image).slice(-8), data]; },
+  swarm(data) { noteSwarms([data]); },
+  deployments(data) { noteSwarms(data.swarms); deployments.value = data; },
+  audit(data) { audit.value = data; },
   status(data) {
     if (data.error) throw new Error(data.error);
     if (status.value && status.value.collected_at !== data.collected_at) {
@@ -98,7 +103,8 @@ async function follow(query, abort) {
 }
 
 const query = computed(() => String(new URLSearchParams({
-  images: ['images', 'deployment'].includes(page.value), image: (page.value === 'deployment' && watched.value) || '',
+  images: ['images', 'deployment'].includes(page.value), audit: page.value === 'events',
+  ...(page.value === 'deployment' && (params.value.image ? { image: params.value.image } : { deployment: params.value.id || 'latest' })),
 })));
 // A hidden page with the token must notice when the stream breaks.
 const connected = computed(() => visible.value || token.value !== '');
@@ -106,7 +112,7 @@ token.subscribe(() => { images.value = undefined; });
 effect(() => {
   const stream = new AbortController();
   void token.value; // another token needs another stream
-  swarms.value = [];
+  [swarms.value, deployments.value, audit.value] = [new Map(), undefined, undefined];
   if (connected.value) follow(query.value, stream.signal);
   return () => stream.abort();
 });

@@ -13,6 +13,7 @@
 /**
  * @typedef {object} Status
  * @property {string} self
+ * @property {string} collected_at
  * @property {Member[]} members
  * @property {Record<string, string>} [drains]
  */
@@ -61,9 +62,48 @@
 /**
  * @typedef {object} Listing
  * @property {Image[]} [images]
- * @property {string} [latest]
  * @property {KeepRule[]} [keep_rules]
  * @property {Block[]} [blocks]
+ */
+
+/**
+ * @typedef {object} FarmEvent
+ * @property {string} id
+ * @property {string} time
+ * @property {string} action
+ * @property {string} [by]
+ * @property {string[]} [images]
+ * @property {number} [omitted_images]
+ * @property {string} [target]
+ * @property {string} [hosts]
+ * @property {string} [reason]
+ * @property {string} [end]
+ * @property {string} [result]
+ * @property {{ pin?: boolean, engine?: boolean, platforms?: string[], ready?: number, counted?: number }} [deployment]
+ */
+
+/**
+ * @typedef {object} Swarm
+ * @property {string} image repository and digest
+ * @property {object[]} [hosts]
+ * @property {number} ready
+ * @property {number} counted
+ * @property {string} [error]
+ */
+
+/**
+ * @typedef {object} Deployments
+ * @property {FarmEvent[]} [recent] is missing if there is an error
+ * @property {number} hidden
+ * @property {number} hidden_newer
+ * @property {FarmEvent} [selected]
+ * @property {Swarm[]} [swarms]
+ */
+
+/**
+ * @typedef {object} Audit
+ * @property {FarmEvent[]} [events] is missing if there is an error
+ * @property {boolean} stale
  */
 
 export {};

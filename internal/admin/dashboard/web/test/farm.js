@@ -1,4 +1,5 @@
 // The farm that scripts/browser has started, and a browser for it.
+import assert from 'node:assert/strict';
 import { execFile, execSync } from 'node:child_process';
 import { setTimeout as sleep } from 'node:timers/promises';
 import { promisify } from 'node:util';
@@ -34,6 +35,26 @@ export const get = (url, options) => eventually(async () => {
   if (!response.ok) throw new Error(`${url}: ${response.status} ${body}`);
   return body;
 });
+
+/** Runs p2pctl on the first server, and returns its exit code and all of its output. */
+export function tryP2pctl(...args) {
+  const env = { ...process.env, P2PCTL_ADDRESS: nodes[0].socket };
+  return new Promise(resolve => {
+    execFile(`${programs}/p2pctl`, args, { env }, (error, stdout, stderr) => {
+      resolve({ code: error?.code ?? 0, stdout, output: stdout + stderr });
+    });
+  });
+}
+
+/** Returns the standard output of p2pctl. It repeats a failed command, because a busy farm can lose its leader. */
+export function p2pctl(...args) {
+  const degraded = 3;
+  return eventually(async () => {
+    const { code, stdout, output } = await tryP2pctl(...args);
+    assert([0, degraded].includes(code), `p2pctl ${args.join(' ')} exited with ${code}: ${output}`);
+    return stdout;
+  });
+}
 
 // setRate limits the upstream's link, in bytes a second. 0 means no limit.
 export const setRate = rate => get(`${hub}/hub/rate`, { method: 'POST', body: JSON.stringify({ rate }) });

@@ -4,7 +4,7 @@ import { once } from 'node:events';
 import { readFileSync } from 'node:fs';
 import { createServer } from 'node:http';
 import axe from 'axe-core';
-import { browser, eventually, get, inEachLook, loaded, newPage, nodes, pretendLargeFarm, pull, setRate, tokenService } from './farm.js';
+import { browser, eventually, get, inEachLook, loaded, newPage, nodes, p2pctl, pretendLargeFarm, pull, setRate, tokenService } from './farm.js';
 
 const page = await newPage(), problems = [];
 page.on('pageerror', e => problems.push(e.stack));
@@ -26,6 +26,7 @@ async function activate(role, name) {
 }
 
 const open = title => activate('link', new RegExp(`^${title}`)).then(() => loaded(page, title));
+const chooseImage = () => open('Images').then(() => activate('link', 'shop/api:2.4'));
 const type = text => page.keyboard.insertText(text).then(() => page.keyboard.press('Enter'));
 
 // check wants no serious finding of axe-core, and no horizontal scrolling. An event can change the page during a run, so it repeats failed runs.
@@ -50,14 +51,16 @@ async function everyPageWorksDuringAPull() {
   assert.doesNotMatch(policy, /unsafe/);
   await page.evaluate(axe.source);
   await open('Deployment');
-  await see('No images yet');
+  await see('No deployments yet');
   await setRate(150e3); // the image needs 160 s
   const pulling = eventually(() => pull(nodes, 'shop/api', '2.4')); // nodes abort responses while the link is so slow
+  await chooseImage();
   await page.locator('.hosts .receiving').first().waitFor();
-  for (const title of ['Deployment', 'Alarms', 'Hosts', 'Images', 'Pulls', 'Catalog', 'Overview']) await open(title).then(() => check(title));
+  await check('download');
+  for (const title of ['Alarms', 'Hosts', 'Images', 'Pulls', 'Catalog', 'Overview']) await open(title).then(() => check(title));
   await setRate(0);
   await pulling;
-  await open('Deployment');
+  await chooseImage();
   await seeCount('.hosts .ready', nodes.length);
   for (const source of ['upstream', 'peer']) await page.locator(`.edge.${source}`).first().waitFor({ state: 'attached' });
   const report = { engine: 'docker', running: { [`docker.io/shop/api@sha256:${'ab'.repeat(32)}`]: 1 } };
@@ -65,6 +68,9 @@ async function everyPageWorksDuringAPull() {
     await fetch(`${nodes[0].admin}/v1/engine`, { method: 'POST', headers: { Authorization: `Bearer ${nodes[0].token}` }, body: JSON.stringify(report) });
     await page.getByText('abababababab').waitFor({ timeout: 10e3 });
   });
+  await p2pctl('warm', 'shop/api:2.4');
+  await open('Deployment');
+  await see('succeeded');
   await check('finished deployment');
   await pull([nodes[0]], 'library/redis', '8');
   await open('Pulls');
@@ -82,15 +88,21 @@ async function changesAndPrivateNamesNeedTheToken() {
   await see(/Unlock to see \d+ private/);
   assert.doesNotMatch(await page.content(), /billing/);
   await seeCount('main button', 0);
+  await activate('link', 'Events');
+  await see('Unlock this page to see who changed what');
   await activate('button', 'Unlock');
   await type('wrong');
   await see('Wrong admin token');
   await check('dialog');
   await type(nodes[0].token);
+  await open('Images');
   await see('shop/billing');
   await change('Pin', 'Unpin', 'docker.io/shop/api:2.4');
   await check('pinned image');
   await change('Unpin', 'Pin', 'docker.io/shop/api:2.4');
+  await open('Events');
+  await see('admin token on web-1');
+  await check('events');
   await open('Hosts');
   await activate('link', 'web-3');
   await change('Drain', 'Resume', 'web-3');

@@ -52,10 +52,10 @@ test('the share served from within the farm does not depend on the savings', asy
 });
 
 test('voters have the roles and states of p2pctl catalog status', async () => {
-  const lines = (await p2pctl('catalog', 'status')).split('\n');
+  const table = await p2pctl('catalog', 'status');
   const page = await open('catalog');
   for (const { name } of nodes.slice(0, 3)) {
-    const [, role, state] = lines.find(line => line.includes(name) && /  up\b/.test(line)).match(/  (leader|voter) +(up)/);
+    const [, role, state] = table.match(new RegExp(`^\\W*${name}\\b.* (leader|voter) +(\\w+)`, 'm'));
     await shows(row(page, name).locator('[data-label=Role]'), role);
     await shows(row(page, name).locator('[data-label=State]'), state);
   }
@@ -67,7 +67,6 @@ test('the latest deployment is shown, also after a reload', async () => {
 
   const page = await open('deployment');
   await shows(page.locator('main'), 'shop/small:1', short(digest));
-  await eventually(() => assert(page.url().includes(short(digest)), `the URL is ${page.url()}`));
 
   await page.reload();
   await shows(page.locator('main'), 'shop/small:1', short(digest));

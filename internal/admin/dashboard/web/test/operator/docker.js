@@ -1,9 +1,10 @@
-// Runs p2pengine against a mock Docker API.
-import { spawn } from 'node:child_process';
+// Runs p2pengine against a mock Docker API or a real daemon.
+import { execFile, spawn } from 'node:child_process';
 import { once } from 'node:events';
-import { mkdtemp, rm } from 'node:fs/promises';
+import { mkdtemp, rm, writeFile } from 'node:fs/promises';
 import { createServer } from 'node:http';
-import { programs } from '../farm.js';
+import { promisify } from 'node:util';
+import { eventually, programs } from '../farm.js';
 
 /** Connects p2pengine to a node until the test t ends. Its engine runs one container of the image repository@digest. */
 export async function runContainer(t, node, image) {
@@ -25,13 +26,53 @@ export async function runContainer(t, node, image) {
   const socket = `${directory}/docker.sock`;
   await once(docker.listen(socket), 'listening');
 
-  const flags = ['--socket', node.socket.replace('unix://', ''), '--engine-socket', socket, '--hosts-dir', directory];
-  const p2pengine = spawn(`${programs}/p2pengine`, flags, { stdio: 'inherit' });
-  const exited = once(p2pengine, 'exit');
   t.after(async () => {
-    p2pengine.kill();
-    await exited;
     docker.close().closeAllConnections();
     await rm(directory, { recursive: true });
+  });
+  runP2pengine(t, node, socket, directory);
+}
+
+/** Connects p2pengine and a real Docker daemon to a node until the test t ends, and returns its CLI. */
+export async function runDocker(t, node) {
+  const directory = await mkdtemp('/tmp/p2pengine-');
+  const socket = `${directory}/docker.sock`;
+  const config = {
+    'registry-mirrors': [node.registry],
+    hosts: [`unix://${socket}`],
+    'data-root': `${directory}/data`,
+    'exec-root': `${directory}/exec`,
+    pidfile: `${directory}/pid`,
+    'storage-driver': 'vfs',
+    bridge: 'none',
+    iptables: false,
+    ip6tables: false,
+    'log-level': 'error',
+  };
+  await writeFile(`${directory}/daemon.json`, JSON.stringify(config));
+
+  // An empty /run makes the daemon start its own containerd.
+  const script = 'mount -t tmpfs tmpfs /run && exec dockerd --config-file "$0"';
+  runUntilEnd(t, 'unshare', '--mount', 'sh', '-c', script, `${directory}/daemon.json`);
+  t.after(() => rm(directory, { recursive: true }));
+
+  const run = promisify(execFile);
+  const docker = async (...args) => (await run('docker', ['--host', `unix://${socket}`, ...args])).stdout;
+  await eventually(() => docker('version'));
+  runP2pengine(t, node, socket, directory);
+  return docker;
+}
+
+function runP2pengine(t, node, engineSocket, hostsDirectory) {
+  runUntilEnd(t, `${programs}/p2pengine`,
+    '--socket', node.socket.replace('unix://', ''), '--engine-socket', engineSocket, '--hosts-dir', hostsDirectory);
+}
+
+function runUntilEnd(t, program, ...args) {
+  const child = spawn(program, args, { stdio: 'inherit' });
+  const exited = once(child, 'exit');
+  t.after(async () => {
+    child.kill();
+    await exited;
   });
 }

@@ -1,10 +1,11 @@
 // Tests a farm of 14 hosts with long names. It must run in a network namespace that has the address REMOTE_ADDRESS.
 import assert from 'node:assert/strict';
+import { spawn } from 'node:child_process';
 import { mkdir, writeFile } from 'node:fs/promises';
 import test from 'node:test';
 import { setTimeout as sleep } from 'node:timers/promises';
-import { eventually, nodes, pull } from '../farm.js';
-import { runContainer } from './docker.js';
+import { eventually, nodes, programs, pull, setRate } from '../farm.js';
+import { runContainer, runDocker } from './docker.js';
 import { startProxy } from './proxy.js';
 import {
   button, cacheImage, card, enterToken, memberOf, open, openUnlocked, p2pctl, publish, restartNode, row, short, shows,
@@ -36,6 +37,7 @@ test('the ready hosts are those of p2pctl warm with --hosts and --engine', async
 
   const { code, output } = await tryP2pctl(...command, '--engine');
   assert.equal(code, 1, output);
+  await shows(page.locator('.result'), 'failed', 'p2pengine is not connected');
   await shows(stat(page, 'Hosts ready'), '0 of 2');
   await shows(page.locator('.hosts'), 'cached, but not ready');
 });
@@ -128,6 +130,45 @@ test('running containers are those of p2pctl image inspect', async t => {
   }
 });
 
+test('the page follows warm --engine with a real engine', async t => {
+  const node = nodes[7];
+  const docker = await runDocker(t, node);
+  const digest = await publish('shop/engine', 'stable', 4 * MiB);
+  const page = await open('deployment');
+  t.after(() => setRate(0));
+  await setRate(50e3);
+  await eventually(async () => assert((await memberOf(7)).node.engine?.name, 'p2pengine is not connected'));
+
+  const warming = tryP2pctl('warm', 'shop/engine:stable', '--engine', '--pin', '--hosts', node.name);
+  await shows(page.locator('.result'), 'running', '--pin --engine');
+  await shows(page.locator('.image'), 'shop/engine:stable', short(digest));
+  await shows(stat(page, 'Hosts ready'), '0 of 1');
+  assert.equal(await docker('images', '--quiet'), '');
+
+  await setRate(0);
+  await shows(stat(page, 'Hosts ready'), '1 of 1');
+  assert.match(await docker('image', 'inspect', `shop/engine@${digest}`), /"Layers"/);
+
+  const { code, output } = await warming;
+  assert.equal(code, 0, output);
+  await shows(page.locator('.result'), 'succeeded');
+  await shows(page.locator('.image'), 'pinned');
+});
+
+test('a deployment whose p2pctl was killed does not stay running', async t => {
+  await publish('shop/killed', '1', 4 * MiB);
+  t.after(() => setRate(0));
+  await setRate(10e3);
+  const env = { ...process.env, P2PCTL_ADDRESS: nodes[0].socket };
+  const command = spawn(`${programs}/p2pctl`, ['warm', 'shop/killed:1'], { env, stdio: 'ignore' });
+  t.after(() => command.kill());
+
+  const page = await open('deployment', nodes.at(-1));
+  await shows(page.locator('main'), 'shop/killed:1', 'running');
+  command.kill('SIGKILL');
+  await shows(page.locator('.result'), 'abandoned', 'killed');
+});
+
 test('the pulls that use the farm are those of p2pctl status', async () => {
   for (const [index, isSetUp] of [[5, true], [6, false]]) {
     const { dir, registry } = nodes[index];
@@ -161,6 +202,8 @@ test('another host sees no image names, and cannot unlock the page', async () =>
   const expected = {
     images: 'private or blocked images',
     pulls: 'name hidden',
+    deployment: 'hidden deployment',
+    events: 'Unlock this page',
     [`deployment?image=docker.io/shop/hidden@${digest}`]: 'requires the admin token',
   };
   for (const [hash, text] of Object.entries(expected)) {

@@ -1,8 +1,9 @@
 // What an operator does in these tests: run p2pctl, restart nodes, publish images, and read the dashboard.
 import assert from 'node:assert/strict';
-import { execFile } from 'node:child_process';
 import { after, afterEach } from 'node:test';
-import { browser, control, eventually, hub, newPage, nodes, programs, pull } from '../farm.js';
+import { browser, control, eventually, hub, newPage, nodes, p2pctl, pull } from '../farm.js';
+
+export { p2pctl, tryP2pctl } from '../farm.js';
 
 const scriptErrors = [];
 
@@ -11,26 +12,6 @@ afterEach(async () => {
   assert.deepEqual(scriptErrors.splice(0), []);
 });
 after(() => browser.close());
-
-/** Runs p2pctl on the first server, and returns its exit code and all of its output. */
-export function tryP2pctl(...args) {
-  const env = { ...process.env, P2PCTL_ADDRESS: nodes[0].socket };
-  return new Promise(resolve => {
-    execFile(`${programs}/p2pctl`, args, { env }, (error, stdout, stderr) => {
-      resolve({ code: error?.code ?? 0, stdout, output: stdout + stderr });
-    });
-  });
-}
-
-/** Returns the standard output of p2pctl. It repeats a failed command, because a busy farm can lose its leader. */
-export function p2pctl(...args) {
-  const degraded = 3;
-  return eventually(async () => {
-    const { code, stdout, output } = await tryP2pctl(...args);
-    assert([0, degraded].includes(code), `p2pctl ${args.join(' ')} exited with ${code}: ${output}`);
-    return stdout;
-  });
-}
 
 export const warm = (...args) => p2pctl('warm', '--wait', '100%', ...args);
 
