@@ -114,6 +114,7 @@ func (n *Node) openAdmin(ctx context.Context) error {
 	}
 	cfg.Token = token
 	cfg.Name = n.cfg.Name
+	cfg.Events = adminBackend{n}
 	cfg.Audit = n.audit
 
 	pages := dashboard.New(dashboard.Deps{Farm: adminBackend{n}, Images: n.operator, IsPublic: n.isPublicImage})

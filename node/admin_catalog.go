@@ -9,6 +9,7 @@ import (
 
 	"github.com/pullonce/pullonce/internal/admin/adminapi"
 	"github.com/pullonce/pullonce/internal/admin/health"
+	"github.com/pullonce/pullonce/internal/audit"
 	"github.com/pullonce/pullonce/internal/auth/access"
 	"github.com/pullonce/pullonce/internal/catalog"
 	"github.com/pullonce/pullonce/internal/hosted"
@@ -60,7 +61,11 @@ func (o adminBackend) nodeCatalog(s catalog.Status) *adminapi.NodeCatalog {
 
 // BackUpCatalog writes a backup of the farm's catalog to w. On error, the caller must discard the output.
 func (o adminBackend) BackUpCatalog(ctx context.Context, w io.Writer) error {
-	return o.adminError(o.n.catalog.Backup(ctx, w))
+	if err := o.n.catalog.Backup(ctx, w); err != nil {
+		return o.adminError(err)
+	}
+	o.Record(ctx, audit.New(ctx, audit.Backup).On("the catalog"))
+	return nil
 }
 
 // RestoreCatalog replaces the catalog and pauses garbage collection, giving the operator time to notice missing
@@ -71,7 +76,7 @@ func (o adminBackend) RestoreCatalog(ctx context.Context, opts adminapi.Restore)
 		SetAside:  opts.PreRotation,
 		Empty:     opts.Empty,
 		Force:     opts.Force,
-		Settings:  []catalog.Setting{hosted.CollectionPause()},
+		Settings:  []catalog.Setting{hosted.CollectionPause(), restoreEvent(ctx, opts)},
 		CheckUndo: o.n.checkUndo,
 	})
 	if undo, ok := errors.AsType[*adminapi.UndoError](err); ok && errors.Is(err, catalog.ErrQuorum) {
@@ -102,6 +107,22 @@ func (o adminBackend) RestoreCatalog(ctx context.Context, opts adminapi.Restore)
 	}
 
 	return report, nil
+}
+
+// restoreEvent returns the setting that records a restore in the new catalog.
+func restoreEvent(ctx context.Context, opts adminapi.Restore) catalog.Setting {
+	source := adminapi.RestoreNewest
+	switch {
+	case opts.Backup != nil:
+		source = adminapi.RestoreBackup
+	case opts.PreRotation:
+		source = adminapi.RestorePreRotation
+	case opts.Empty:
+		source = adminapi.RestoreEmpty
+	}
+
+	put := catalog.PutEvent(audit.New(ctx, audit.Restore).On("the catalog").Because("source: " + source))
+	return catalog.Setting{Key: put.Key, Value: put.Value}
 }
 
 // adminError maps catalog errors to admin API errors. Other errors are returned unchanged.

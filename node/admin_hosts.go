@@ -8,6 +8,7 @@ import (
 
 	"github.com/pullonce/pullonce/internal/admin/adminapi"
 	"github.com/pullonce/pullonce/internal/admin/hosts"
+	"github.com/pullonce/pullonce/internal/audit"
 	"github.com/pullonce/pullonce/internal/catalog"
 	"github.com/pullonce/pullonce/internal/farm/drain"
 	"github.com/pullonce/pullonce/internal/farm/peerid"
@@ -113,6 +114,14 @@ func (s hostSettings) Read(prefix string) ([]catalog.Setting, error) {
 }
 
 func (s hostSettings) Write(ctx context.Context, key string, value []byte) error {
-	result, err := s.n.catalog.Apply(ctx, "", catalog.SetSetting{Key: key, Value: value})
+	return s.apply(ctx, catalog.SetSetting{Key: key, Value: value})
+}
+
+func (s hostSettings) Delete(ctx context.Context, key string, e audit.Event) error {
+	return s.apply(ctx, catalog.WithEvent(catalog.SetSetting{Key: key}, e))
+}
+
+func (s hostSettings) apply(ctx context.Context, action catalog.Action) error {
+	result, err := s.n.catalog.Apply(ctx, "", action)
 	return errors.Join(err, result.Err)
 }

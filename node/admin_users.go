@@ -9,6 +9,7 @@ import (
 	"strings"
 
 	"github.com/pullonce/pullonce/internal/admin/adminapi"
+	"github.com/pullonce/pullonce/internal/audit"
 	"github.com/pullonce/pullonce/internal/auth/access"
 	"github.com/pullonce/pullonce/internal/catalog"
 )
@@ -47,13 +48,25 @@ func (o adminBackend) SetUsers(ctx context.Context, htpasswd []byte) error {
 	}
 
 	for _, name := range slices.Sorted(maps.Keys(users)) {
-		err := o.apply(ctx, catalog.SetSetting{Key: access.UserKeys + name, Value: []byte(users[name])})
-		if err != nil {
+		if err := o.setUser(ctx, name, users[name]); err != nil {
 			return fmt.Errorf("user %s: %w", name, err)
 		}
 	}
 
 	return nil
+}
+
+func (o adminBackend) setUser(ctx context.Context, name, hash string) error {
+	old, err := o.n.catalog.Setting(ctx, access.UserKeys+name, false)
+	if err != nil {
+		return o.adminError(err)
+	}
+
+	e := audit.New(ctx, audit.SetPassword).On(name)
+	if len(old) == 0 {
+		e.Action = audit.AddUser
+	}
+	return o.apply(ctx, catalog.WithEvent(catalog.SetSetting{Key: access.UserKeys + name, Value: []byte(hash)}, e))
 }
 
 // RemoveUser removes a user. It returns adminapi.ErrUnknownID if the user does not exist.
@@ -65,7 +78,8 @@ func (o adminBackend) RemoveUser(ctx context.Context, name string) error {
 	if len(hash) == 0 {
 		return fmt.Errorf("user %s: %w", name, adminapi.ErrUnknownID)
 	}
-	return o.apply(ctx, catalog.SetSetting{Key: access.UserKeys + name})
+	e := audit.New(ctx, audit.RemoveUser).On(name)
+	return o.apply(ctx, catalog.WithEvent(catalog.SetSetting{Key: access.UserKeys + name}, e))
 }
 
 // Permissions returns the farm's permissions document, or nil if access control is disabled.
@@ -80,7 +94,12 @@ func (o adminBackend) SetPermissions(ctx context.Context, document []byte) error
 	if err := access.CheckNewPermissions(o.n.cfg.Hosted.Prefix, document); err != nil {
 		return fmt.Errorf("%w: %w", adminapi.ErrInvalid, err)
 	}
-	return o.apply(ctx, catalog.SetSetting{Key: access.PermissionsKey, Value: document})
+
+	e := audit.New(ctx, audit.SetPermissions).On("the access rules")
+	if len(document) == 0 {
+		e.Reason = "access control is disabled"
+	}
+	return o.apply(ctx, catalog.WithEvent(catalog.SetSetting{Key: access.PermissionsKey, Value: document}, e))
 }
 
 // apply commits an operator's action to the catalog, and returns an error if the commit fails or the action is

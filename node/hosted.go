@@ -21,6 +21,7 @@ import (
 // components, because they need to resolve hosted image names.
 func (n *Node) attachHosted() error {
 	n.cfg.Hosted.Node = n.id
+	n.cfg.Hosted.Name = n.cfg.Name
 	n.cfg.Hosted.Server = n.server
 	n.cfg.Replicas.Node = n.id
 	n.policy = access.NewPolicy(n.cfg.Hosted.Prefix, n.catalog.Grant, n.log)

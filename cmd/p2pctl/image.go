@@ -175,16 +175,21 @@ func runningText(e imageapi.Engine) string {
 
 func newImageHistory(a *app) *cobra.Command {
 	return &cobra.Command{
-		Use:     "history IMAGE",
-		Short:   "Show a tag's pin history (last 20 pins) and, for a hosted tag, its push history",
+		Use:     "history IMAGE|DIGEST",
+		Short:   "Show the pins (the last 20 of each tag) and the pushes of a tag or a digest",
 		Args:    cobra.ExactArgs(1),
-		Example: "  p2pctl image history team/web:stable",
+		Example: "  p2pctl image history team/web:stable\n  p2pctl image history sha256:4f2a9c",
 		RunE:    a.runForImage(imageapi.History, a.historyText),
 	}
 }
 
 func (a *app) historyText(r imageapi.Result) string {
 	t := newTable("DIGEST", "TIME (UTC)", "USER", "HOST", "STATE")
+	isOfDigest := len(r.History) > 0 && r.History[0].Name.Repository.Path != ""
+	if isOfDigest {
+		t = newTable("IMAGE", "TIME (UTC)", "USER", "HOST", "STATE")
+	}
+
 	for _, p := range r.History {
 		at := ""
 		state := ""
@@ -202,11 +207,17 @@ func (a *app) historyText(r imageapi.Result) string {
 			state = "blocked"
 		} else if p.Current {
 			state = "current"
+		} else if p.RemovedBy != "" {
+			state = "removed by " + p.RemovedBy
 		} else if p.Removed {
 			state = "removed"
 		}
 
-		t.add(a.digestText(p.Digest), at, p.User, a.withHostNames(p.Node), state)
+		name := a.digestText(p.Digest)
+		if isOfDigest {
+			name = p.Name.String() + "@" + name
+		}
+		t.add(name, at, p.User, a.withHostNames(p.Node), state)
 	}
 
 	return t.String() + pinLines(r.Pins)

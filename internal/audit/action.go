@@ -43,6 +43,7 @@ const (
 	FinishRotation Action = "token-finish"
 	RevokeNode     Action = "node-revoke"
 	RemoveNode     Action = "node-remove"
+	ForgetNode     Action = "node-forget" // the host left, or was absent for too long
 	Backup         Action = "backup"
 	Restore        Action = "restore"
 )
@@ -71,7 +72,7 @@ func Classes() []Class { return []Class{pushes, expiries, deployments, deletions
 // Class returns the class of a. Actions that only operators can perform need not be listed.
 func (a Action) Class() Class {
 	switch a {
-	case Push, Import, Retag:
+	case Push, Import, Retag, ForgetNode: // agents can cause the last by joining and leaving
 		return pushes
 	case Expire:
 		return expiries

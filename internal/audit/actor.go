@@ -8,7 +8,7 @@ import (
 // An Actor is who made a change, as verified by the server that accepted it. If only Host is set, the farm made the
 // change by itself.
 type Actor struct {
-	// User is the farm user who logged in.
+	// User is the farm user who logged in, or the subject of a token from the token service.
 	User string `json:"user,omitempty"`
 	// LocalUser is the name or ID of the user who connected to the unix socket on Host.
 	LocalUser string `json:"local_user,omitempty"`
@@ -24,6 +24,8 @@ type Actor struct {
 func (a Actor) String() string {
 	name := cmp.Or(a.LocalUser, "p2pd")
 	switch {
+	case a == Actor{}: // the change came through a server that predates events
+		return "unknown"
 	case a.User != "":
 		return a.User
 	case a.AdminToken:
@@ -31,7 +33,7 @@ func (a Actor) String() string {
 	case a.Anonymous:
 		name = "anonymous"
 	}
-	return name + " on " + cmp.Or(a.Host, "an unknown host")
+	return name + " on " + a.Host
 }
 
 type actorKey struct{}

@@ -66,6 +66,14 @@ func (e Event) On(target string) Event {
 	return e
 }
 
+// OnNode returns a copy of e whose Target is the node with the given ID. name may be empty.
+func (e Event) OnNode(name, id string) Event {
+	if name == "" {
+		return e.On(id)
+	}
+	return e.On(name + " (" + id + ")")
+}
+
 // Because returns a copy of e with the given Reason.
 func (e Event) Because(reason string) Event {
 	e.Reason = reason

@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"encoding/json"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/pullonce/pullonce/internal/oci"
@@ -15,6 +16,8 @@ type Filter struct {
 	Actions []Action // any of these
 	// Image matches the events with an image that has the same repository, tag and digest. Each part is optional.
 	Image oci.Image
+	// ShortDigest requires the image's digest to begin with these hex digits.
+	ShortDigest string
 	// User matches the actor's farm user or local user.
 	User  string
 	Since time.Time
@@ -35,22 +38,37 @@ func (f Filter) Matches(e Event) bool {
 		return false
 	}
 
-	targetsDigest := !f.Image.Digest.IsZero() && e.Target == f.Image.Digest.String()
-	return f.Image == oci.Image{} || targetsDigest || slices.ContainsFunc(e.Images, f.matchesImage)
+	if f.Image == (oci.Image{}) && f.ShortDigest == "" {
+		return true
+	}
+
+	// A block applies to its digest in every repository.
+	d, err := oci.ParseDigest(e.Target)
+	targetsDigest := err == nil && f.digits() != "" && f.MatchesImage(f.Image.At(d))
+	return targetsDigest || slices.ContainsFunc(e.Images, f.MatchesImage)
 }
 
-func (f Filter) matchesImage(image oci.Image) bool {
+// digits returns the hex digits with which a matching digest must begin.
+func (f Filter) digits() string {
+	if f.Image.Digest.IsZero() {
+		return f.ShortDigest
+	}
+	return f.Image.Digest.Hex()
+}
+
+// MatchesImage reports whether image matches f.Image and f.ShortDigest.
+func (f Filter) MatchesImage(image oci.Image) bool {
 	repositoryFits := f.Image.Repository == oci.Repository{} || image.Repository == f.Image.Repository
 	tagFits := f.Image.Tag == "" || image.Tag == f.Image.Tag
-	digestFits := f.Image.Digest.IsZero() || image.Digest == f.Image.Digest
+	digestFits := f.digits() == "" || strings.Contains(image.Digest.String(), ":"+f.digits())
 	return repositoryFits && tagFits && digestFits
 }
 
 // Decoder returns a function that decodes the result of Event.Encode, and reports whether it is valid and matches f.
 // The function rejects most other events without decoding them.
 func (f Filter) Decoder() func(raw []byte) (Event, bool) {
-	texts := []string{f.ID, f.User, f.Image.Digest.String()}
-	if f.Image.Digest.IsZero() { // an event whose target is the digest may have no images
+	texts := []string{f.ID, f.User, f.digits()}
+	if f.digits() == "" { // an event whose target is the digest may have no images
 		texts = append(texts, f.Image.Repository.Path, f.Image.Tag)
 	}
 

@@ -37,6 +37,11 @@ func (r *Registry) delete(ctx context.Context, action catalog.Action) error {
 	if err := r.writable(ctx); err != nil { // fail early, or the deletion could apply after we report an error
 		return err
 	}
-	_, err := r.apply(ctx, action)
+	v, err := r.catalog.Latest(ctx)
+	if err != nil {
+		return err
+	}
+
+	_, err = r.apply(ctx, catalog.WithEvent(action, r.deletionEvent(ctx, v, action)))
 	return err
 }

@@ -173,6 +173,20 @@ func (r *Registry) History(ctx context.Context, image oci.Image) ([]imageapi.Pus
 	return history, nil
 }
 
+// Pushes returns the pushes of the images that match, with one entry for each tag. Each entry has a Name.
+func (r *Registry) Pushes(v catalog.View, matches func(oci.Image) bool) (pushes []imageapi.Push) {
+	for _, p := range readPushes(slices.Collect(v.Settings(pushKeys, ""))) {
+		path, _, _ := strings.Cut(strings.TrimPrefix(p.key, pushKeys), "@")
+		for _, image := range withTags(nameOf(r.repository(path)), p.Digest, p.Tags) {
+			if matches(image) {
+				p.Name = image.ByTag()
+				pushes = append(pushes, p.Push)
+			}
+		}
+	}
+	return pushes
+}
+
 // historyTTL is the age at which an obsolete push record is deleted. A record is obsolete if its manifest was removed
 // or was pushed again with the same tags.
 const historyTTL = 90 * 24 * time.Hour

@@ -8,6 +8,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/pullonce/pullonce/internal/audit"
 	"github.com/pullonce/pullonce/internal/catalog"
 	"github.com/pullonce/pullonce/internal/imageapi"
 	"github.com/pullonce/pullonce/internal/oci"
@@ -27,9 +28,9 @@ func (r *Registry) transact(ctx context.Context, decide func(catalog.View) ([]ca
 }
 
 // Retag points image.Tag at image.Digest. If the tag is pinned, it updates the pin too. The history attributes the
-// change to the given node. Retag must be called on the catalog leader. It returns imageapi.ErrRefused if the image is
-// lost.
-func (r *Registry) Retag(ctx context.Context, image oci.Image, node string) error {
+// change to the given node, and e is the template for its event. Retag must be called on the catalog leader. It returns
+// imageapi.ErrRefused if the image is lost.
+func (r *Registry) Retag(ctx context.Context, image oci.Image, node string, e audit.Event) error {
 	if err := r.checkNotLost(ctx, image); err != nil {
 		return err
 	}
@@ -51,7 +52,8 @@ func (r *Registry) Retag(ctx context.Context, image oci.Image, node string) erro
 			Retag:  true,
 			Tags:   []string{image.Tag},
 		}
-		return append(actions, catalog.PutTag{Repository: path, Tag: image.Tag, Digest: image.Digest},
+		put := catalog.PutTag{Repository: path, Tag: image.Tag, Digest: image.Digest}
+		return append(actions, catalog.WithEvent(put, e.Part(0, audit.Retag, image)),
 			record.store(path, v.Index()+1)), nil
 	})
 }
@@ -63,7 +65,7 @@ func (r *Registry) Retag(ctx context.Context, image oci.Image, node string) erro
 // Remove must be called on the catalog leader. It returns imageapi.ErrRefused if the image is pinned, or if it is
 // specified by digest and an index references it.
 func (r *Registry) Remove(ctx context.Context, image oci.Image) (removed []oci.Image, err error) {
-	err = r.transact(ctx, func(v catalog.View) ([]catalog.Action, error) {
+	err = r.transactRemoval(ctx, image, func(v catalog.View) ([]catalog.Action, error) {
 		g := newGraph(v, image.Repository)
 		if t, _ := v.Tag(image.Repository.Path, image.Tag); image.Tag != "" && image.Digest.IsZero() {
 			image.Digest = t.Digest

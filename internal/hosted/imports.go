@@ -9,6 +9,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/pullonce/pullonce/internal/audit"
 	"github.com/pullonce/pullonce/internal/blobstore"
 	"github.com/pullonce/pullonce/internal/catalog"
 	"github.com/pullonce/pullonce/internal/imageapi"
@@ -70,9 +71,10 @@ func (r *Registry) AddStoredBlob(ctx context.Context, repo oci.Repository, d oci
 //
 // If a hosted tag is pinned to another digest and movePins is false, SetTags fails without making changes. For hosted
 // images, the history attributes the change to the given node. Unlike a push, SetTags does not trigger hosted.on_push.
-func (r *Registry) SetTags(ctx context.Context, images []oci.Image, node string, movePins bool) error {
+// e is the template for the events, which record each tag as imported.
+func (r *Registry) SetTags(ctx context.Context, images []oci.Image, node string, movePins bool, e audit.Event) error {
 	return r.transact(ctx, func(v catalog.View) (actions []catalog.Action, _ error) {
-		for _, image := range images {
+		for n, image := range images {
 			put := catalog.PutTag{Repository: r.StorageOf(image.Repository).Path, Tag: image.Tag, Digest: image.Digest}
 			if _, ok := v.Manifest(put.Repository, image.Digest); !ok {
 				return nil, fmt.Errorf("%s: %w", image.ByDigest(), oci.ErrNotFound)
@@ -87,7 +89,7 @@ func (r *Registry) SetTags(ctx context.Context, images []oci.Image, node string,
 			if err := errors.Join(catalog.Command{Do: put}.Check(), rejection); err != nil {
 				return nil, fmt.Errorf("%w: %s", imageapi.ErrRefused, err.Error())
 			}
-			actions = append(actions, put)
+			actions = append(actions, catalog.WithEvent(put, e.Part(n, audit.Import, image)))
 
 			if r.Hosts(image.Repository) {
 				push := imageapi.Push{Digest: image.Digest, Time: time.Now().UTC(), Node: node}
@@ -106,7 +108,7 @@ func (r *Registry) SetTags(ctx context.Context, images []oci.Image, node string,
 // RemoveImport returns the deleted tags and manifests, or oci.ErrNotFound if image was not imported. It must be called
 // on the catalog leader.
 func (r *Registry) RemoveImport(ctx context.Context, image oci.Image) (removed []oci.Image, err error) {
-	err = r.transact(ctx, func(v catalog.View) (actions []catalog.Action, _ error) {
+	err = r.transactRemoval(ctx, image, func(v catalog.View) (actions []catalog.Action, _ error) {
 		g := newGraph(v, r.StorageOf(image.Repository))
 		pins, tags, err := g.selectImport(image)
 		if err != nil {

@@ -5,6 +5,7 @@ import (
 	"maps"
 	"slices"
 
+	"github.com/pullonce/pullonce/internal/audit"
 	"github.com/pullonce/pullonce/internal/blobstore"
 	"github.com/pullonce/pullonce/internal/catalog"
 	"github.com/pullonce/pullonce/internal/oci"
@@ -17,7 +18,8 @@ type PushedManifest struct {
 	Raw         []byte // exactly as received
 	Manifest    oci.Manifest
 	Annotations map[string]string
-	Tags        []string // tags to set; may be empty
+	Tags        []string     // tags to set; may be empty
+	RecordAs    audit.Action // the action of the event to record; empty for none
 }
 
 // A Referrer is an entry in a referrers list. It describes a manifest, such as a signature, that has a subject.
@@ -69,7 +71,8 @@ func (r *Registry) PutManifest(ctx context.Context, repo oci.Repository, m Pushe
 	}
 
 	put := putAction(repo, m)
-	if _, err := r.applyWithRetry(ctx, put, func() bool { return r.tagsUnchanged(ctx, put, before) }); err != nil {
+	action := r.recordedPut(ctx, put, m.RecordAs)
+	if _, err := r.applyWithRetry(ctx, action, func() bool { return r.tagsUnchanged(ctx, put, before) }); err != nil {
 		return err
 	}
 

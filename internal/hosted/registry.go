@@ -21,6 +21,8 @@ import (
 type Config struct {
 	// Node is the ID of this node.
 	Node string
+	// Name is the name of this node, for events.
+	Name string
 	// Server is set if this node is a server. An agent only resolves names.
 	Server bool
 	// Prefix is the upstream name of all hosted repositories. Default "farm.internal".

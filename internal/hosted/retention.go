@@ -13,6 +13,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/pullonce/pullonce/internal/audit"
 	"github.com/pullonce/pullonce/internal/auth"
 	"github.com/pullonce/pullonce/internal/catalog"
 	"github.com/pullonce/pullonce/internal/catalog/state"
@@ -106,7 +107,7 @@ func (r *Registry) Retain(ctx context.Context, dryRun bool) (out imageapi.Retent
 		if !dryRun && len(s.actions()) > 0 {
 			err := r.transact(ctx, func(v catalog.View) ([]catalog.Action, error) {
 				s = r.selectKept(v, name, now, everPushed)
-				return s.actions(), nil
+				return r.withExpiries(ctx, v, s, s.actions()), nil
 			})
 			if err != nil {
 				return out, err
@@ -123,6 +124,7 @@ func (r *Registry) Retain(ctx context.Context, dryRun bool) (out imageapi.Retent
 }
 
 func (r *Registry) retainOnSchedule(ctx context.Context) {
+	ctx = audit.WithActor(ctx, audit.Actor{Host: r.cfg.Name})
 	if done, err := r.Retain(ctx, false); err != nil {
 		r.log.Warn("cannot finish applying the retention rules", slog.Any("error", err))
 	} else if done.Tags+done.Manifests > 0 {

@@ -185,6 +185,10 @@ type Push struct {
 	Removed bool       `json:"removed,omitempty"` // the repository no longer has the manifest
 	Blocked bool       `json:"blocked,omitempty"` // the digest or one of its platforms is blocked
 	Pin     bool       `json:"pin,omitempty"`     // the tag was pinned at this digest
+	// Name is the repository and tag of the push or pin. It is set only in the history of a digest.
+	Name oci.Image `json:"name,omitzero"`
+	// RemovedBy describes who removed the manifest, if that is recorded. It is hidden from deployers.
+	RemovedBy string `json:"removed_by,omitempty"`
 	// EngineHosts selects the hosts whose engines pulled the image when it was pinned. It uses the syntax of
 	// Request.Hosts, except that "" means no hosts.
 	EngineHosts string `json:"engine_hosts,omitempty"`

@@ -10,6 +10,7 @@ import (
 	"time"
 	"unicode"
 
+	"github.com/pullonce/pullonce/internal/audit"
 	"github.com/pullonce/pullonce/internal/imageapi"
 	"github.com/pullonce/pullonce/internal/oci"
 )
@@ -212,9 +213,13 @@ func (o *Operator) Unblock(ctx context.Context, q imageapi.Request) (out imageap
 			q.Images[0], oci.ErrNotFound)
 	}
 
+	e := audit.New(ctx, audit.Unblock).On(image.Digest.String())
+	if image.Repository != (oci.Repository{}) {
+		e.Images = []oci.Image{image}
+	}
 	for _, b := range indexes {
 		b.Manifests = slices.DeleteFunc(slices.Clone(b.Manifests), func(d oci.Digest) bool { return d == image.Digest })
-		if out, err = o.publish(ctx, change{Kind: changeBlock, Block: b}); err != nil {
+		if out, err = o.publish(ctx, change{Kind: changeBlock, Block: b, Event: e}); err != nil {
 			return out, err
 		}
 	}

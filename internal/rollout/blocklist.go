@@ -66,9 +66,10 @@ func (l blocklist) covering(image oci.Image) blocklist {
 	return slices.DeleteFunc(slices.Clone(l), func(b imageapi.Block) bool { return !b.Covers(image) })
 }
 
-// decideBlock returns the catalog actions that store b. The actions also remove the pins and warm-up jobs for the given
-// images and for any other image that b covers.
-func decideBlock(v catalog.View, b imageapi.Block, images []oci.Image) ([]catalog.Action, error) {
+// decideBlock returns the catalog actions that store q.Block. The actions also remove the pins and warm-up jobs for
+// q.Ended and for any other image that the block covers.
+func decideBlock(v catalog.View, q change) ([]catalog.Action, error) {
+	b := q.Block
 	raw, err := json.Marshal(b)
 	if err != nil {
 		return nil, err
@@ -80,8 +81,8 @@ func decideBlock(v catalog.View, b imageapi.Block, images []oci.Image) ([]catalo
 		return nil, fmt.Errorf("%w: too many images are blocked", imageapi.ErrRefused)
 	}
 
-	actions := []catalog.Action{catalog.SetSetting{Key: blockKey(b.Digest), Value: raw}}
-	isEnded := func(image oci.Image) bool { return b.Covers(image) || slices.Contains(images, image.ByDigest()) }
+	actions := []catalog.Action{q.recordedBlock(catalog.SetSetting{Key: blockKey(b.Digest), Value: raw})}
+	isEnded := func(image oci.Image) bool { return b.Covers(image) || slices.Contains(q.Ended, image.ByDigest()) }
 	for pin := range v.Pins() {
 		if name, err := oci.ParseImage(pin.Name); err == nil && isEnded(name.At(pin.Digest)) {
 			actions = append(actions, catalog.Unpin{Name: pin.Name})

@@ -1,6 +1,7 @@
 package rollout
 
 import (
+	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
@@ -9,6 +10,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/pullonce/pullonce/internal/audit"
 	"github.com/pullonce/pullonce/internal/catalog"
 	"github.com/pullonce/pullonce/internal/catalog/state"
 	"github.com/pullonce/pullonce/internal/imageapi"
@@ -108,8 +110,14 @@ func oldPinHistories(v catalog.View) (keys []string) {
 }
 
 // History returns the pin history and current pin of the first tag in q.Images. For a hosted tag, the history also
-// includes pushes.
+// includes pushes. If the name has a digest instead of a tag, History returns the pins and pushes of that digest.
 func (o *Operator) History(ctx context.Context, q imageapi.Request) (out imageapi.Result, err error) {
+	if f, ok := o.digestSelection(q); ok {
+		out.History, err = o.digestHistory(ctx, q.Images[0], f)
+		o.addRemovers(q, f, out.History)
+		return out, err
+	}
+
 	images, p, err := o.begin(ctx, q, true)
 	if err != nil {
 		return out, err
@@ -117,7 +125,34 @@ func (o *Operator) History(ctx context.Context, q imageapi.Request) (out imageap
 	tag := images[0].ByTag()
 	out.Pins = o.describe(imageapi.Image{Name: tag}).Pins
 	out.History, err = o.history(ctx, p, tag)
+	o.addRemovers(q, audit.Filter{Image: oci.Image{Repository: tag.Repository}}, out.History)
 	return out, err
+}
+
+// addRemovers sets RemovedBy in the history's removed entries, from the events that f selects. It does nothing for a
+// deployer, who may not read events.
+func (o *Operator) addRemovers(q imageapi.Request, f audit.Filter, history []imageapi.Push) {
+	if q.User != "" || !slices.ContainsFunc(history, func(entry imageapi.Push) bool { return entry.Removed }) {
+		return
+	}
+
+	f.Actions = []audit.Action{audit.Delete, audit.Remove, audit.Expire}
+	removers := map[oci.Image]string{}
+	for _, e := range slices.Backward(o.deps.Catalog.Local().Events(f)) {
+		remover := e.Actor.String()
+		if e.Action == audit.Expire {
+			remover = "retention"
+		}
+		for _, image := range e.Images {
+			removers[image.ByDigest()] = remover
+		}
+	}
+
+	for i, entry := range history {
+		if entry.Removed {
+			history[i].RemovedBy = removers[cmp.Or(entry.Name, f.Image).At(entry.Digest).ByDigest()]
+		}
+	}
 }
 
 // history returns the pins and pushes of a tag, newest first. It returns oci.ErrNotFound if there are none.

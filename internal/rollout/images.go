@@ -3,11 +3,13 @@ package rollout
 import (
 	"cmp"
 	"context"
+	"encoding/json"
 	"errors"
 	"fmt"
 	"maps"
 	"slices"
 
+	"github.com/pullonce/pullonce/internal/audit"
 	"github.com/pullonce/pullonce/internal/farm/member"
 	"github.com/pullonce/pullonce/internal/imageapi"
 	"github.com/pullonce/pullonce/internal/oci"
@@ -369,6 +371,7 @@ func (o *Operator) Retain(ctx context.Context, dryRun bool) (imageapi.Retention,
 		return imageapi.Retention{}, fmt.Errorf("%w: %w", imageapi.ErrRefused, err)
 	}
 
-	r, err := invokeLeader(ctx, o.client, callRetain, &rolloutpb.RetainRequest{DryRun: dryRun})
+	actor, _ := json.Marshal(audit.ActorOf(ctx)) //nolint:errchkjson // it has only texts and booleans
+	r, err := invokeLeader(ctx, o.client, callRetain, &rolloutpb.RetainRequest{DryRun: dryRun, Actor: actor})
 	return decodeRetention(r), err
 }

@@ -8,6 +8,7 @@ import (
 	"io"
 	"slices"
 
+	"github.com/pullonce/pullonce/internal/audit"
 	"github.com/pullonce/pullonce/internal/imageapi"
 	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/internal/rollout/archive"
@@ -208,7 +209,7 @@ func (o *Operator) tagImported(ctx context.Context, names []oci.Image, replace b
 		return nil, err
 	}
 
-	var tags, pins []oci.Image
+	var tags, pins, onlyPins []oci.Image
 	changesPlan := replace // replacing a hosted tag also moves its pin
 	for _, name := range names {
 		changesPlan = changesPlan || !o.deps.Hosted.Hosts(name.Repository)
@@ -225,6 +226,9 @@ func (o *Operator) tagImported(ctx context.Context, names []oci.Image, replace b
 		if o.needsPin(name) {
 			pins = append(pins, name)
 		}
+		if o.needsPin(name) && isSet {
+			onlyPins = append(onlyPins, name)
+		}
 	}
 
 	for some := range slices.Chunk(tags, maxTagsPerRequest) {
@@ -234,10 +238,18 @@ func (o *Operator) tagImported(ctx context.Context, names []oci.Image, replace b
 		}
 	}
 
+	// An import is recorded with its tag, or with its pin if the tag is already set.
+	if len(onlyPins) > 0 {
+		q := change{Kind: changePin, Images: onlyPins, Event: audit.New(ctx, audit.Import)}
+		if _, err := o.commit(ctx, q); err != nil {
+			return nil, err
+		}
+	}
+
 	if !changesPlan {
 		return nil, nil
 	}
-	r, err := o.publish(ctx, change{Kind: changePin, Images: pins})
+	r, err := o.publish(ctx, change{Kind: changePin, Images: pins, Event: audit.New(ctx, "")})
 	return r.Failed, err
 }
 

@@ -154,7 +154,7 @@ func (l *keepRuleSet) decide(v catalog.View, q change) (actions []catalog.Action
 	rules := l.all(v)
 	configured := l.configured()
 	digests := map[string]oci.Digest{}
-	for _, image := range q.Images {
+	for n, image := range q.Images {
 		name := keepRuleOf(image)
 		_, exists := rules[name]
 		switch {
@@ -165,7 +165,7 @@ func (l *keepRuleSet) decide(v catalog.View, q change) (actions []catalog.Action
 			}
 			rules[name] = keepRule{warmupJob: w}
 			digests[name] = image.Digest
-			actions = append(actions, w.store(state.KeepKeys+name))
+			actions = append(actions, q.recorded(w.store(state.KeepKeys+name), n, image))
 		case !exists:
 			return nil, fmt.Errorf("cannot remove %s from the list of images to keep warm: %w", name, oci.ErrNotFound)
 		case rules[name].configured:
@@ -173,7 +173,7 @@ func (l *keepRuleSet) decide(v catalog.View, q change) (actions []catalog.Action
 				imageapi.ErrRefused, name)
 		default:
 			delete(rules, name)
-			actions = append(actions, catalog.SetSetting{Key: state.KeepKeys + name})
+			actions = append(actions, q.recorded(catalog.SetSetting{Key: state.KeepKeys + name}, n, image))
 		}
 	}
 

@@ -7,6 +7,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/pullonce/pullonce/internal/audit"
 	"github.com/pullonce/pullonce/internal/catalog"
 	"github.com/pullonce/pullonce/internal/catalog/state"
 	"github.com/pullonce/pullonce/internal/imageapi"
@@ -21,6 +22,7 @@ type change struct {
 	Images     []oci.Image
 	Node       string // ID of the node that received the command
 	User       string
+	Event      audit.Event   // see newEvent; Operator.commit sets it unless it has an ID
 	Duration   time.Duration // 0 means no expiry
 	IfPinned   []oci.Image
 	Hosts      selector
@@ -70,11 +72,11 @@ func (l *leader) apply(ctx context.Context, q change) (removed []oci.Image, _ er
 	isRemoval := q.Kind == changeRemove || q.Kind == changeRemoveImport
 	switch {
 	case isRemoval && len(q.Images) == 1:
-		return l.remove(ctx, q.Images[0], q.Parts, q.Kind == changeRemoveImport)
+		return l.remove(ctx, q)
 	case q.Kind == changeRetag && len(q.Images) == 1:
-		return nil, l.deps.Hosted.Retag(ctx, q.Images[0], q.Node)
+		return nil, l.deps.Hosted.Retag(ctx, q.Images[0], q.Node, q.Event)
 	case q.Kind == changeSetTags:
-		return nil, l.deps.Hosted.SetTags(ctx, q.Images, q.Node, q.Replace)
+		return nil, l.deps.Hosted.SetTags(ctx, q.Images, q.Node, q.Replace, q.Event)
 	case q.Kind == changeRenew:
 		return nil, l.transactIfNeeded(ctx, func(v catalog.View) []catalog.Action { return renewals(v, q.Images) })
 	case q.Kind == changePin:
@@ -92,9 +94,9 @@ func (l *leader) apply(ctx context.Context, q change) (removed []oci.Image, _ er
 func (l *leader) decide(v catalog.View, q change) (actions []catalog.Action, _ error) {
 	switch q.Kind {
 	case changeBlock:
-		return decideBlock(v, q.Block, q.Ended)
+		return decideBlock(v, q)
 	case changeUnblock:
-		return []catalog.Action{catalog.SetSetting{Key: blockKey(q.Block.Digest)}}, nil
+		return []catalog.Action{q.recordedBlock(catalog.SetSetting{Key: blockKey(q.Block.Digest)})}, nil
 	case changeKeep, changeUnkeep:
 		return l.keepRules.decide(v, q)
 	case changeRelease:
@@ -102,12 +104,12 @@ func (l *leader) decide(v catalog.View, q change) (actions []catalog.Action, _ e
 	}
 
 	blocks := blocksIn(v) // a block may have been added since the command began
-	for _, image := range q.Images {
+	for n, image := range q.Images {
 		if err := blocks.check(image.Repository, image.Digest); err != nil && q.Kind != changeUnpin {
 			return nil, err
 		}
 
-		do, err := l.decideImage(v, q, image)
+		do, err := l.decideImage(v, q, n)
 		if err != nil {
 			return nil, err
 		}
@@ -123,8 +125,9 @@ func (l *leader) decide(v catalog.View, q change) (actions []catalog.Action, _ e
 	return actions, nil
 }
 
-// decideImage returns the actions that pin, hold, unpin or warm one of the images in q.
-func (l *leader) decideImage(v catalog.View, q change, image oci.Image) ([]catalog.Action, error) {
+// decideImage returns the actions that pin, hold, unpin or warm image number n of q.
+func (l *leader) decideImage(v catalog.View, q change, n int) ([]catalog.Action, error) {
+	image := q.Images[n]
 	name := image.ByTag().String()
 	old, pinned := v.Pin(name)
 	_, held := heldPin(v, image)
@@ -137,7 +140,8 @@ func (l *leader) decideImage(v catalog.View, q change, image oci.Image) ([]catal
 	case q.Kind == changeUnpin && !pinned:
 		return nil, fmt.Errorf("pin of %s: %w", name, oci.ErrNotFound)
 	case q.Kind == changeUnpin:
-		return append([]catalog.Action{catalog.Unpin{Name: name}}, unmarkHold(v, image)...), nil
+		unpin := q.recorded(catalog.Unpin{Name: name}, n, image.At(old.Digest))
+		return append([]catalog.Action{unpin}, unmarkHold(v, image)...), nil
 	case !exists && l.deps.Hosted.Hosts(image.Repository):
 		return nil, fmt.Errorf("%s: %w", image.ByDigest(), oci.ErrNotFound)
 	case q.Kind == changeWarm:
@@ -160,7 +164,7 @@ func (l *leader) decideImage(v catalog.View, q change, image oci.Image) ([]catal
 		}
 	}
 
-	put := catalog.PutPin{Name: name, Digest: image.Digest, Until: q.expiry()}
+	put := q.recorded(catalog.PutPin{Name: name, Digest: image.Digest, Until: q.expiry()}, n, image)
 	record := updatePinRecord(v, image, q)
 	actions := slices.Concat([]catalog.Action{record, put}, unmarkHold(v, image), recordPin(v, image, q))
 	if pinned && old.Digest != image.Digest {
@@ -255,18 +259,19 @@ var errTooManyWarmupJobs = fmt.Errorf("%w: too many images are kept warm", image
 
 // remove deletes an imported or hosted image and its warm-up jobs, and returns the removed names. For a cached image,
 // it deletes only the warm-up jobs and running-image records, and adds the removal of its parts to the plan.
-func (l *leader) remove(
-	ctx context.Context, image oci.Image, parts []oci.Digest, isImport bool,
-) (removed []oci.Image, err error) {
+func (l *leader) remove(ctx context.Context, q change) (removed []oci.Image, err error) {
+	image := q.Images[0]
 	switch {
-	case isImport:
+	case q.Kind == changeRemoveImport:
 		removed, err = l.deps.Hosted.RemoveImport(ctx, image)
 	case l.deps.Hosted.Hosts(image.Repository):
 		removed, err = l.deps.Hosted.Remove(ctx, image)
 	default:
 		removed = []oci.Image{image.ByDigest()}
 		err = l.transact(ctx, func(v catalog.View) ([]catalog.Action, error) {
-			return recordRemoval(v, image, parts), nil
+			actions := recordRemoval(v, image, q.Parts)
+			actions[0] = catalog.WithEvent(actions[0], q.Event.Part(0, audit.Remove, image))
+			return actions, nil
 		})
 	}
 	if err != nil {

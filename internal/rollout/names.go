@@ -53,6 +53,24 @@ func (o *Operator) parseName(text string) (image oci.Image, short string, err er
 	return image, short, nil
 }
 
+// ParseSelection parses a name that selects images instead of identifying one. The tag does not default to "latest",
+// and a digest needs no repository. An abbreviated digest is returned separately as hex digits.
+func (o *Operator) ParseSelection(text string) (image oci.Image, short string, err error) {
+	if bareDigest.MatchString(text) {
+		image, short, err = o.parseName("any@" + text)
+		if err != nil {
+			err = fmt.Errorf("%w digest %.200q: specify at least six hex digits", imageapi.ErrInvalid, text)
+		}
+		return oci.Image{Digest: image.Digest}, short, err
+	}
+
+	image, short, err = o.parseName(text)
+	if name, _, _ := strings.Cut(text, "@"); !strings.HasSuffix(name, ":"+image.Tag) {
+		image.Tag = ""
+	}
+	return image, short, err
+}
+
 // explainUnknownRegistry returns the error for an image name that begins with an unknown registry. That may be an
 // address under which engines reach the farm, such as farm.internal:5000.
 func (o *Operator) explainUnknownRegistry(text string, err error) error {

@@ -254,6 +254,9 @@ func withNames(names []oci.Image) (images []imageapi.Image) {
 
 // commit asks the leader to apply a change. For a removal, it returns the removed names.
 func (o *Operator) commit(ctx context.Context, q change) (removed []oci.Image, _ error) {
+	if q.Event.ID == "" {
+		q.Event = newEvent(ctx, q.Kind)
+	}
 	q.Node = o.deps.Members.Self().ID
 	r, err := invokeLeader(ctx, o.client, callChange, q.encode())
 	if err != nil {

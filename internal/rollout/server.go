@@ -3,12 +3,14 @@ package rollout
 import (
 	"cmp"
 	"context"
+	"encoding/json"
 	"errors"
 	"slices"
 	"time"
 
 	"google.golang.org/grpc"
 
+	"github.com/pullonce/pullonce/internal/audit"
 	"github.com/pullonce/pullonce/internal/catalog"
 	"github.com/pullonce/pullonce/internal/farm/peerid"
 	"github.com/pullonce/pullonce/internal/imageapi"
@@ -207,6 +209,8 @@ func (s *server) Change(ctx context.Context, q *rolloutpb.ChangeRequest) (*rollo
 	if err != nil {
 		return nil, err
 	}
+	c.Event = decodeEvent(ctx, q)
+	ctx = audit.WithActor(ctx, c.Event.Actor)
 	c.Node = callerID(ctx, c.Node)
 	removed, err := s.leader.apply(ctx, c)
 	return &rolloutpb.ChangeReply{Removed: oci.Strings(removed)}, err
@@ -227,7 +231,9 @@ func (s *server) ListHosted(ctx context.Context, q *rolloutpb.ListRequest) (*rol
 }
 
 func (s *server) Retain(ctx context.Context, q *rolloutpb.RetainRequest) (*rolloutpb.RetainReply, error) {
-	retention, err := s.deps.Hosted.Retain(ctx, q.GetDryRun())
+	var actor audit.Actor
+	_ = json.Unmarshal(q.GetActor(), &actor) // a server that predates events sends none
+	retention, err := s.deps.Hosted.Retain(audit.WithActor(ctx, actor), q.GetDryRun())
 	return encodeRetention(retention), err
 }
 

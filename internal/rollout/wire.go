@@ -52,6 +52,7 @@ func (c change) encode() *rolloutpb.ChangeRequest {
 		Images:     oci.Strings(c.Images),
 		Node:       c.Node,
 		User:       c.User,
+		Event:      c.Event.Encode(),
 		DurationNs: int64(c.Duration),
 		IfPinned:   oci.Strings(c.IfPinned),
 		Hosts:      encodeSelector(c.Hosts),

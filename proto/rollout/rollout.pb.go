@@ -1428,6 +1428,7 @@ type ChangeRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Kind          ChangeRequest_Kind     `protobuf:"varint,1,opt,name=kind,proto3,enum=pullonce.rollout.ChangeRequest_Kind" json:"kind,omitempty"`
 	Images        []string               `protobuf:"bytes,2,rep,name=images,proto3" json:"images,omitempty"`
+	Event         []byte                 `protobuf:"bytes,25,opt,name=event,proto3" json:"event,omitempty"`                             // an audit.Event as JSON: the actor, and the template for the change's events
 	Node          string                 `protobuf:"bytes,3,opt,name=node,proto3" json:"node,omitempty"`                                // ID of the caller; ignored when the caller has a certificate
 	User          string                 `protobuf:"bytes,4,opt,name=user,proto3" json:"user,omitempty"`                                // pin, hold: the deployer's user name; empty for an operator
 	DurationNs    int64                  `protobuf:"varint,5,opt,name=duration_ns,json=durationNs,proto3" json:"duration_ns,omitempty"` // pin, warm: 0 means no expiry
@@ -1488,6 +1489,13 @@ func (x *ChangeRequest) GetKind() ChangeRequest_Kind {
 func (x *ChangeRequest) GetImages() []string {
 	if x != nil {
 		return x.Images
+	}
+	return nil
+}
+
+func (x *ChangeRequest) GetEvent() []byte {
+	if x != nil {
+		return x.Event
 	}
 	return nil
 }
@@ -1651,6 +1659,7 @@ func (x *ChangeReply) GetRemoved() []string {
 type RetainRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	DryRun        bool                   `protobuf:"varint,1,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
+	Actor         []byte                 `protobuf:"bytes,25,opt,name=actor,proto3" json:"actor,omitempty"` // an audit.Actor as JSON
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1690,6 +1699,13 @@ func (x *RetainRequest) GetDryRun() bool {
 		return x.DryRun
 	}
 	return false
+}
+
+func (x *RetainRequest) GetActor() []byte {
+	if x != nil {
+		return x.Actor
+	}
+	return nil
 }
 
 type RetainReply struct {
@@ -2274,10 +2290,11 @@ const file_proto_rollout_rollout_proto_rawDesc = "" +
 	"\x04name\x18\x04 \x01(\tR\x04name\x12\x16\n" +
 	"\x06reason\x18\x05 \x01(\tR\x06reason\x12\x19\n" +
 	"\bsince_ns\x18\x06 \x01(\x03R\asinceNs\x12\"\n" +
-	"\frepositories\x18\a \x03(\tR\frepositories\"\xb7\x06\n" +
+	"\frepositories\x18\a \x03(\tR\frepositories\"\xcd\x06\n" +
 	"\rChangeRequest\x128\n" +
 	"\x04kind\x18\x01 \x01(\x0e2$.pullonce.rollout.ChangeRequest.KindR\x04kind\x12\x16\n" +
-	"\x06images\x18\x02 \x03(\tR\x06images\x12\x12\n" +
+	"\x06images\x18\x02 \x03(\tR\x06images\x12\x14\n" +
+	"\x05event\x18\x19 \x01(\fR\x05event\x12\x12\n" +
 	"\x04node\x18\x03 \x01(\tR\x04node\x12\x12\n" +
 	"\x04user\x18\x04 \x01(\tR\x04user\x12\x1f\n" +
 	"\vduration_ns\x18\x05 \x01(\x03R\n" +
@@ -2319,9 +2336,10 @@ const file_proto_rollout_rollout_proto_rawDesc = "" +
 	"\rKIND_SET_TAGS\x10\r\x12\x16\n" +
 	"\x12KIND_REMOVE_IMPORT\x10\x0e\"'\n" +
 	"\vChangeReply\x12\x18\n" +
-	"\aremoved\x18\x01 \x03(\tR\aremoved\"(\n" +
+	"\aremoved\x18\x01 \x03(\tR\aremoved\">\n" +
 	"\rRetainRequest\x12\x17\n" +
-	"\adry_run\x18\x01 \x01(\bR\x06dryRun\"\x89\x02\n" +
+	"\adry_run\x18\x01 \x01(\bR\x06dryRun\x12\x14\n" +
+	"\x05actor\x18\x19 \x01(\fR\x05actor\"\x89\x02\n" +
 	"\vRetainReply\x12!\n" +
 	"\fremoved_tags\x18\x01 \x01(\x03R\vremovedTags\x12+\n" +
 	"\x11removed_manifests\x18\x02 \x01(\x03R\x10removedManifests\x12\x12\n" +

@@ -12,6 +12,7 @@ import (
 	"sync/atomic"
 	"testing"
 
+	"github.com/pullonce/pullonce/internal/audit"
 	"github.com/pullonce/pullonce/internal/auth"
 	"github.com/pullonce/pullonce/internal/blobstore"
 	"github.com/pullonce/pullonce/internal/catalog"
@@ -81,8 +82,12 @@ func (noOtherServers) Pass(*http.Request, string) (*relay.Response, error) {
 
 type openAccess struct{}
 
-func (openAccess) Allow(context.Context, auth.Request) error                 { return nil }
-func (openAccess) Login(context.Context, auth.Caller) error                  { return nil }
+func (openAccess) Allow(context.Context, auth.Request) error { return nil }
+func (openAccess) Login(context.Context, auth.Caller) error  { return nil }
+func (openAccess) Authorize(context.Context, auth.Request) (audit.Actor, error) {
+	return audit.Actor{Anonymous: true}, nil
+}
+
 func (openAccess) Everywhere(context.Context, auth.Caller, auth.Action) bool { return true }
 
 // ServeHosted serves f on a loopback address until the test ends.

@@ -127,6 +127,21 @@ func (c *Client) Users(ctx context.Context, timeout time.Duration) (adminapi.Use
 	return get[adminapi.UserList](ctx, c, "/v1/users", timeout)
 }
 
+// Events returns the recorded changes that q selects.
+func (c *Client) Events(ctx context.Context, q adminapi.EventQuery) (adminapi.EventList, error) {
+	params := url.Values{"image": {q.Image}, "user": {q.User}}
+	if !q.Since.IsZero() {
+		params.Set("since", q.Since.Format(time.RFC3339Nano))
+	}
+	if q.Limit > 0 {
+		params.Set("limit", strconv.Itoa(q.Limit))
+	}
+	return get[adminapi.EventList](ctx, c, "/v1/audit?"+params.Encode(), eventsTimeout)
+}
+
+// eventsTimeout allows for the largest list of events, and for the server's wait for a quorum.
+const eventsTimeout = time.Minute
+
 // UsersThrough returns the names of the users who logged in through the given node in the last 30 days. If the node has
 // been compromised, the attacker may know these users' passwords.
 func (c *Client) UsersThrough(ctx context.Context, node string, timeout time.Duration) (adminapi.UserList, error) {

@@ -24,6 +24,8 @@ type Config struct {
 	Deployers Deployers
 	// Name is the node's name, which is recorded as part of each change's actor.
 	Name string
+	// Events records and lists the farm's changes. If nil, the Handler records none.
+	Events Events
 	// Audit records changes, backups and invalid tokens. If nil, auditing is disabled.
 	Audit *AuditLog
 	// OnChange, if non-nil, is called with the path of each request that may have changed the farm. It must not block.

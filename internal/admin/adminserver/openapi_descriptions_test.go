@@ -15,6 +15,9 @@ var descriptions = map[string]string{
 		"of private images only if you use the Unix socket or the admin token. Only a server can show the names of " +
 		"private images that were pulled on other nodes.",
 
+	"GET /v1/audit": "Only a server answers. The image parameter accepts a repository, an image name or a digest, " +
+		"and since accepts an RFC 3339 time. Without a quorum, the response has the field stale.",
+
 	"GET /v1/catalog/backup": "Verify the download against the HTTP trailer 'Content-Digest: sha-256=:…:' " +
 		"(RFC 9530). If the trailer is missing or the checksum does not match, the backup is incomplete.",
 

@@ -36,6 +36,7 @@ var operations = []struct {
 	},
 	{"GET /v1/status?timeout=2s&brief=false", "Get the status of all members", nil, adminapi.FarmStatus{}},
 	{"GET /v1/pulls?id=ID&image=NAME&node=ID", "List a host's recent pulls", nil, adminapi.PullList{}},
+	{"GET /v1/audit?image=NAME&user=NAME&since=TIME&limit=100", "List the farm's changes", nil, adminapi.EventList{}},
 	{"GET /v1/doctor", "Test the connections to all members and upstreams", nil, adminapi.Probes{}},
 	{"GET /v1/node", "Get the status of this node", nil, adminapi.NodeResponse{}},
 	{"GET /v1/members", "List the members known to this node", nil, adminapi.MemberList{}},

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/pullonce/pullonce/internal/admin/adminapi"
+	"github.com/pullonce/pullonce/internal/audit"
 	"github.com/pullonce/pullonce/internal/farm/member"
 	"github.com/pullonce/pullonce/internal/farm/trust/token"
 )
@@ -24,7 +25,7 @@ type Rotator interface {
 	FinishRotation(ctx context.Context, switched []member.Member) (missed int, err error)
 }
 
-// rotateTokens returns successor tokens. It stores nothing: a rotation opens on each host when the host gets its token.
+// rotateTokens returns successor tokens. A rotation opens on each host only when the host gets its token.
 func (h *Handler) rotateTokens(ctx context.Context, _ *http.Request) (adminapi.Response, error) {
 	secret, err := h.node.Secret()
 	if err != nil {
@@ -43,7 +44,7 @@ func (h *Handler) rotateTokens(ctx context.Context, _ *http.Request) (adminapi.R
 		CA:          server.Farm(),
 		PreviousCA:  server.Previous(),
 		CABundle:    bundle,
-	}, err
+	}, h.record(ctx, audit.New(ctx, audit.RotateTokens).On("CA "+server.Farm()), err)
 }
 
 // checkCanRotate returns an error if a rotation is open, or if a host may not accept successor tokens. A server of an
@@ -113,7 +114,12 @@ func (h *Handler) finishRotation(ctx context.Context, r *http.Request) (adminapi
 	switched := slices.DeleteFunc(list.Hosts, func(m member.Member) bool { return slices.Contains(unswitched, m) })
 	result := &adminapi.FinishedRotation{CA: own.CA, Unswitched: labels(unswitched)}
 	result.UnnotifiedMembers, err = h.node.FinishRotation(ctx, switched)
-	return result, err
+
+	e := audit.New(ctx, audit.FinishRotation).On("CA " + own.CA)
+	if len(unswitched) > 0 {
+		e.Reason = "locked out " + strings.Join(result.Unswitched, ", ")
+	}
+	return result, h.record(ctx, e, err)
 }
 
 // labels returns the sorted names of the hosts.

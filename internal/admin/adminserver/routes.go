@@ -13,6 +13,7 @@ func (h *Handler) routes() map[string]endpoint {
 	catalogChanges := limit(1, changeRunning)
 	probes := limit(maxFarmQueries, "too many checks are running on this node")
 	backups := limit(maxBackups, "too many concurrent backups; try again later")
+	eventQueries := limit(maxFarmQueries, "too many concurrent queries for changes; try again later")
 	archives := limit(maxArchives, "too many concurrent exports and imports; try again later")
 
 	// socketOnly creates an endpoint that requires the unix socket, even for clients with the admin token. It protects
@@ -50,6 +51,8 @@ func (h *Handler) routes() map[string]endpoint {
 		"GET /v1/nodes/drain":   read(h.drainProgress),
 		"POST /v1/nodes/drain":  h.change(h.changes, h.drainNode).withParams("id", "cancel"),
 		"POST /v1/nodes/remove": h.change(h.changes, h.removeNode).withParams("id"),
+
+		"GET /v1/audit": {operatorOnly: true, serve: eventQueries(read(h.listEvents).serve)},
 
 		// Only operators may read usernames, because knowing them makes password guessing easier.
 		"GET /v1/users":              {operatorOnly: true, serve: read(h.users).serve},

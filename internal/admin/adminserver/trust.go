@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/pullonce/pullonce/internal/admin/adminapi"
+	"github.com/pullonce/pullonce/internal/audit"
 	"github.com/pullonce/pullonce/internal/farm/member"
 	"github.com/pullonce/pullonce/internal/farm/trust/token"
 )
@@ -34,9 +35,9 @@ func (h *Handler) farmCA(context.Context, *http.Request) (adminapi.Response, err
 	return &adminapi.FarmCA{PEM: pem}, err
 }
 
-// createToken returns the server token or a new agent token, depending on the parameters. It stores nothing, because
-// servers verify a token by recomputing it.
-func (h *Handler) createToken(_ context.Context, r *http.Request) (adminapi.Response, error) {
+// createToken returns the server token or a new agent token, depending on the parameters. It does not store the token,
+// because servers verify a token by recomputing it.
+func (h *Handler) createToken(ctx context.Context, r *http.Request) (adminapi.Response, error) {
 	lifetime, err := durationParam(r, "expires", 0, time.Second, maxTokenLifetime)
 	if err != nil {
 		return nil, err
@@ -53,16 +54,20 @@ func (h *Handler) createToken(_ context.Context, r *http.Request) (adminapi.Resp
 	if err != nil {
 		return nil, err
 	}
+	e := audit.New(ctx, audit.CreateToken)
 	if server {
-		return &adminapi.NewToken{Token: secret.ServerToken().Text(), Server: true}, nil
+		result := &adminapi.NewToken{Token: secret.ServerToken().Text(), Server: true}
+		return result, h.record(ctx, e.On("the server token"), nil)
 	}
 
 	var expires time.Time
 	if lifetime > 0 {
 		expires = time.Now().Add(lifetime)
+		e.Reason = "until " + expires.UTC().Format(time.RFC3339)
 	}
 	t := secret.NewAgentToken(expires)
-	return &adminapi.NewToken{Token: t.Text(), ID: t.ID(), Expires: token.Expiry(t.ID())}, nil
+	result := &adminapi.NewToken{Token: t.Text(), ID: t.ID(), Expires: token.Expiry(t.ID())}
+	return result, h.record(ctx, e.On(t.ID()), nil)
 }
 
 func (h *Handler) revokeToken(ctx context.Context, r *http.Request) (adminapi.Response, error) {
@@ -80,7 +85,7 @@ func (h *Handler) revokeToken(ctx context.Context, r *http.Request) (adminapi.Re
 
 	var err error
 	result.UnnotifiedMembers, err = h.node.RevokeToken(ctx, id)
-	return result, err
+	return result, h.record(ctx, audit.New(ctx, audit.RevokeToken).On(id), err)
 }
 
 // revokeNode revokes the agent given by the "id" query parameter. The "force" parameter allows revoking a node that is
@@ -125,7 +130,7 @@ func (h *Handler) revokeNode(ctx context.Context, r *http.Request) (adminapi.Res
 	}
 
 	result.UnnotifiedMembers, err = h.node.RevokeNode(ctx, id)
-	return result, err
+	return result, h.record(ctx, audit.New(ctx, audit.RevokeNode).OnNode(m.Name, id), err)
 }
 
 // findHost returns the host with the given ID. It also finds missing hosts, because operators usually shut down a

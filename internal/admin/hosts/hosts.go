@@ -25,6 +25,7 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/protobuf/proto"
 
+	"github.com/pullonce/pullonce/internal/audit"
 	"github.com/pullonce/pullonce/internal/catalog"
 	"github.com/pullonce/pullonce/internal/farm/member"
 	"github.com/pullonce/pullonce/internal/support/chans"
@@ -73,8 +74,10 @@ type Gossip interface {
 type Settings interface {
 	// Read returns the settings whose keys begin with prefix, from this server's own replica. It does not block.
 	Read(prefix string) ([]catalog.Setting, error)
-	// Write stores a setting, or deletes it when value is empty.
+	// Write stores a setting.
 	Write(ctx context.Context, key string, value []byte) error
+	// Delete deletes a setting, and records e with it.
+	Delete(ctx context.Context, key string, e audit.Event) error
 	// IsLeader reports whether this node is the catalog leader.
 	IsLeader() bool
 }
@@ -173,7 +176,9 @@ func (k *Keeper) store(ctx context.Context, h *hostspb.Host) error {
 }
 
 func (k *Keeper) forget(ctx context.Context, h *hostspb.Host) error {
-	if err := k.deps.Settings.Write(ctx, settingPrefix+h.Id, nil); err != nil {
+	e := audit.New(ctx, audit.ForgetNode).OnNode(h.Name, h.Id)
+	e.Actor.Host = k.deps.Self.Name
+	if err := k.deps.Settings.Delete(ctx, settingPrefix+h.Id, e); err != nil {
 		return err
 	}
 	k.log.LogAttrs(ctx, slog.LevelInfo, "removed host from the host list",
@@ -220,12 +225,17 @@ func (k *Keeper) Remove(ctx context.Context, id string) error {
 	}
 
 	inGossip := k.member(id).State == member.Gone
-	listed := slices.ContainsFunc(missing, func(m member.Member) bool { return m.ID == id })
-	if !inGossip && !listed {
+	listed := slices.IndexFunc(missing, func(m member.Member) bool { return m.ID == id })
+	if !inGossip && listed < 0 {
 		return ErrUnknown
 	}
 
-	if err := k.deps.Settings.Write(ctx, settingPrefix+id, nil); err != nil {
+	name := k.member(id).Name
+	if listed >= 0 {
+		name = missing[listed].Name
+	}
+	e := audit.New(ctx, audit.RemoveNode).OnNode(name, id)
+	if err := k.deps.Settings.Delete(ctx, settingPrefix+id, e); err != nil {
 		return err
 	}
 	k.deps.Gossip.Remove(id)

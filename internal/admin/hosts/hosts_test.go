@@ -17,6 +17,7 @@ import (
 	"google.golang.org/grpc/test/bufconn"
 
 	"github.com/pullonce/pullonce/internal/admin/hosts"
+	"github.com/pullonce/pullonce/internal/audit"
 	"github.com/pullonce/pullonce/internal/catalog"
 	"github.com/pullonce/pullonce/internal/farm/member"
 )
@@ -137,6 +138,10 @@ func (f *farm) Write(_ context.Context, key string, value []byte) error {
 		f.writes++
 	})
 	return nil
+}
+
+func (f *farm) Delete(ctx context.Context, key string, _ audit.Event) error {
+	return f.Write(ctx, key, nil)
 }
 
 // wantMissing checks that both the server and the agent report exactly the given hosts as missing.

@@ -7,6 +7,7 @@ import (
 
 	"golang.org/x/time/rate"
 
+	"github.com/pullonce/pullonce/internal/audit"
 	"github.com/pullonce/pullonce/internal/auth"
 )
 
@@ -67,12 +68,10 @@ func (p *Policy) TokenService(ctx context.Context) (realm, service string, err e
 // While no server is reachable, Allow authorizes only reads, using cached Grants.
 func (p *Policy) Allow(ctx context.Context, r auth.Request) error {
 	c := r.Caller
-	path := r.Repository.Path
-	action := r.Action
 
 	// Try anonymous access first, because the token may be intended for an upstream. Once Docker has obtained an
 	// upstream's token through a mirror, it sends that token with every request to the mirror.
-	if _, hasToken := c.Authorization.Bearer(); hasToken && !c.UsesFarmName && action == auth.Read {
+	if _, hasToken := c.Authorization.Bearer(); hasToken && !c.UsesFarmName && r.Action == auth.Read {
 		anonymous := r
 		anonymous.Caller.Authorization = ""
 		if p.Allow(ctx, anonymous) == nil {
@@ -80,10 +79,31 @@ func (p *Policy) Allow(ctx context.Context, r auth.Request) error {
 		}
 	}
 
+	_, err := p.Authorize(ctx, r)
+	return err
+}
+
+// Authorize is like Allow, but also returns who the caller is. It makes no exception for an upstream's token.
+func (p *Policy) Authorize(ctx context.Context, r auth.Request) (audit.Actor, error) {
 	g, err := p.grantFor(ctx, r)
+	if err != nil {
+		return audit.Actor{}, err
+	}
+
+	user := g.User
+	if g.Token != nil {
+		user = g.Token.Subject
+	}
+	return audit.Actor{User: user, Anonymous: user == ""}, p.check(g, r)
+}
+
+// check returns an error unless g permits r.
+func (p *Policy) check(g *Grant, r auth.Request) error {
+	c := r.Caller
+	path := r.Repository.Path
+	action := r.Action
+
 	switch {
-	case err != nil:
-		return err
 	case g.Open:
 		return allowWithoutAuth(c, g, action)
 	case g.allowed(path)&action == action:

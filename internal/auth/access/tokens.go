@@ -51,6 +51,7 @@ type tokens struct {
 // A token holds the permissions of a verified Bearer token.
 type token struct {
 	Until   time.Time    `json:"until"` // expiry time, including leeway
+	Subject string       `json:"-"`     // only for events, which servers record
 	Access  []tokenGrant `json:"access,omitempty"`
 	ListAll bool         `json:"catalog,omitempty"` // may read the repository list
 }
@@ -147,7 +148,7 @@ func (t *tokens) verify(text, prefix string, now time.Time) (*token, error) {
 		return nil, err
 	}
 
-	valid := &token{Until: claims.Expiry.Time().Add(leeway)}
+	valid := &token{Subject: claims.Subject, Until: claims.Expiry.Time().Add(leeway)}
 	for _, a := range more.Access {
 		valid.grant(a.Type, a.Name, a.Actions, prefix)
 	}

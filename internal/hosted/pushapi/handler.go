@@ -17,6 +17,7 @@ import (
 	"net/http"
 	"time"
 
+	"github.com/pullonce/pullonce/internal/audit"
 	"github.com/pullonce/pullonce/internal/auth"
 	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/registryapi"
@@ -30,6 +31,8 @@ const commitTimeout = time.Hour
 // Access decides what clients may do with hosted repositories; *access.Policy implements it.
 type Access interface {
 	registryapi.Authorizer
+	// Authorize is like Allow, but also returns who the caller is.
+	Authorize(ctx context.Context, r auth.Request) (audit.Actor, error)
 	// Login verifies the caller's credentials; see registryapi.Hosting.
 	Login(ctx context.Context, c auth.Caller) error
 	// Everywhere reports whether the caller may perform the action on all hosted repositories.
@@ -92,6 +95,16 @@ func (h *Handler) withFirstByteTimeout(r *http.Request) (context.Context, contex
 // allow returns an error unless the caller in ctx may perform action on the hosted repository at path.
 func (h *Handler) allow(ctx context.Context, path string, action auth.Action) error {
 	return h.confirm(ctx, path, action, time.Time{})
+}
+
+// confirmActor is like confirm for the current time. It returns a context that identifies the caller in events.
+func (h *Handler) confirmActor(ctx context.Context, repo oci.Repository, action auth.Action) (context.Context, error) {
+	q := auth.Request{Caller: auth.CallerOf(ctx), Repository: repo, Action: action, ConfirmAt: time.Now()}
+	actor, err := h.Authorize(ctx, q)
+	if err != nil {
+		return nil, wire.ContextError(ctx, err)
+	}
+	return audit.WithActor(ctx, actor), nil
 }
 
 // confirm is like allow, but checks the catalog leader's current access rules. If the caller has a token, it must be

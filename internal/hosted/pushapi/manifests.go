@@ -6,8 +6,8 @@ import (
 	"fmt"
 	"io"
 	"net/http"
-	"time"
 
+	"github.com/pullonce/pullonce/internal/audit"
 	"github.com/pullonce/pullonce/internal/auth"
 	"github.com/pullonce/pullonce/internal/hosted"
 	"github.com/pullonce/pullonce/internal/oci"
@@ -41,6 +41,7 @@ func (h *Handler) putManifest(w http.ResponseWriter, r *http.Request, p push) er
 		return err
 	}
 
+	m.RecordAs = audit.Push
 	m.Tags = p.tags
 	if p.Ref.Tag != "" {
 		m.Tags = []string{p.Ref.Tag}
@@ -50,7 +51,7 @@ func (h *Handler) putManifest(w http.ResponseWriter, r *http.Request, p push) er
 	defer cancel()
 
 	// The client's credentials or permissions may have been revoked while it was sending the manifest.
-	if err := h.confirm(ctx, p.Repo.Path, auth.Write, time.Now()); err != nil {
+	if ctx, err = h.confirmActor(ctx, p.Repo, auth.Write); err != nil {
 		return err
 	}
 

@@ -160,11 +160,11 @@ func (h *Handler) deleteContent(w http.ResponseWriter, r *http.Request, p push) 
 	ctx, cancel := h.withCommitTimeout(r)
 	defer cancel()
 
-	if err := h.confirm(ctx, p.Repo.Path, auth.Delete, time.Now()); err != nil {
+	ctx, err := h.confirmActor(ctx, p.Repo, auth.Delete)
+	if err != nil {
 		return err
 	}
 
-	var err error
 	switch {
 	case p.Kind == wire.KindBlob:
 		err = h.registry.DeleteBlob(ctx, p.Repo, p.Digest)

@@ -11,6 +11,7 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
+	"github.com/pullonce/pullonce/internal/audit"
 	"github.com/pullonce/pullonce/internal/blobstore"
 	"github.com/pullonce/pullonce/internal/hosted"
 	"github.com/pullonce/pullonce/internal/imageapi"
@@ -103,9 +104,17 @@ func (im *Import) Run(ctx context.Context, r io.Reader) ([]oci.Image, error) {
 		}
 	}
 
+	// The import of a tag is recorded when the caller sets the tag.
+	recordAs := map[oci.Image]audit.Action{}
+	for _, name := range im.names {
+		if name.Tag == "" {
+			recordAs[name] = audit.Import
+		}
+	}
+
 	added := map[oci.Image]bool{}
 	for _, image := range im.order {
-		if err := im.put(ctx, image, added); err != nil {
+		if err := im.put(ctx, image, recordAs[image], added); err != nil {
 			return nil, fmt.Errorf("import %s: %w", image, err)
 		}
 	}
@@ -402,7 +411,7 @@ func (im *Import) place(image oci.Image) error {
 
 // put adds a manifest and its blobs to their repository and replicates them. The added set tracks blobs across calls,
 // so that each blob is normally added to a repository only once.
-func (im *Import) put(ctx context.Context, image oci.Image, added map[oci.Image]bool) error {
+func (im *Import) put(ctx context.Context, image oci.Image, recordAs audit.Action, added map[oci.Image]bool) error {
 	m := im.manifests[image.Digest]
 	repo := im.Registry.StorageOf(image.Repository)
 	pushed, err := im.read(image.Digest, m.mediaType)
@@ -432,5 +441,6 @@ func (im *Import) put(ctx context.Context, image oci.Image, added map[oci.Image]
 	pushed.Manifest.Manifests = slices.DeleteFunc(pushed.Manifest.Manifests, func(d oci.Descriptor) bool {
 		return !im.placed[image.At(d.Digest)] && !added[image.At(d.Digest)]
 	})
+	pushed.RecordAs = recordAs
 	return im.Registry.PutManifest(ctx, repo, pushed)
 }

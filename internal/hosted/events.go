@@ -1,0 +1,167 @@
+package hosted
+
+import (
+	"context"
+	"fmt"
+	"math"
+	"slices"
+	"strings"
+
+	"github.com/pullonce/pullonce/internal/audit"
+	"github.com/pullonce/pullonce/internal/catalog"
+	"github.com/pullonce/pullonce/internal/oci"
+)
+
+// newEvent returns an event for a change that this server accepts from a client, or makes by itself.
+func (r *Registry) newEvent(ctx context.Context, action audit.Action, images ...oci.Image) audit.Event {
+	e := audit.New(ctx, action, images...)
+	e.Actor.Host = r.cfg.Name
+	return e
+}
+
+// recordedPut returns put with the event for m, if m has one.
+func (r *Registry) recordedPut(ctx context.Context, put catalog.PutManifest, as audit.Action) catalog.Action {
+	if as == "" {
+		return put
+	}
+	repo := nameOf(r.repository(put.Repository))
+	return catalog.WithEvent(put, r.newEvent(ctx, as, withTags(repo, put.Descriptor.Digest, put.Tags)...))
+}
+
+// withTags returns the name of manifest d under each of the tags, or its name by digest if there are none.
+func withTags(repo oci.Repository, d oci.Digest, tags []string) (names []oci.Image) {
+	if len(tags) == 0 {
+		tags = []string{""}
+	}
+	for _, tag := range tags {
+		names = append(names, oci.Image{Repository: repo, Tag: tag, Digest: d})
+	}
+	return names
+}
+
+// deletedBy returns the tag, manifest or blob in v that an action deletes, and reports whether it deletes one.
+func (r *Registry) deletedBy(v catalog.View, action catalog.Action) (oci.Image, bool) {
+	switch do := action.(type) {
+	case catalog.DeleteTag:
+		t, _ := v.Tag(do.Repository, do.Tag)
+		return oci.Image{Repository: nameOf(r.repository(do.Repository)), Tag: do.Tag, Digest: t.Digest}, true
+	case catalog.DeleteManifest:
+		return oci.Image{Repository: nameOf(r.repository(do.Repository)), Digest: do.Digest}, true
+	case catalog.RemoveRepoLink:
+		return oci.Image{Repository: nameOf(r.repository(do.Repository)), Digest: do.Digest}, !do.IfUnused
+	}
+	return oci.Image{}, false
+}
+
+// deletionEvent returns the event for a client's deletion. It names the tags that are deleted with a manifest.
+func (r *Registry) deletionEvent(ctx context.Context, v catalog.View, action catalog.Action) audit.Event {
+	image, _ := r.deletedBy(v, action)
+	e := r.newEvent(ctx, audit.Delete, image)
+
+	switch do := action.(type) {
+	case catalog.DeleteManifest:
+		var tags []string
+		for _, t := range v.Tags(do.Repository, "", math.MaxInt) {
+			if t.Digest == do.Digest {
+				tags = append(tags, t.Name)
+			}
+		}
+		e.Images = withTags(image.Repository, do.Digest, tags)
+	case catalog.DeleteTag:
+		e.Reason = "only the tag"
+	case catalog.RemoveRepoLink:
+		e.Reason = "a blob"
+	}
+	return e
+}
+
+// A deletedName is a name that a transaction deletes.
+type deletedName struct {
+	oci.Image
+	position int // of the action
+}
+
+// deletedNames returns what the actions delete. It omits a manifest if they also delete one of its tags.
+func (r *Registry) deletedNames(v catalog.View, actions []catalog.Action) (names []deletedName) {
+	named := map[oci.Digest]bool{}
+	for i, action := range actions {
+		image, ok := r.deletedBy(v, action)
+		if ok && (image.Tag != "" || !named[image.Digest]) {
+			named[image.Digest] = true
+			names = append(names, deletedName{image, i})
+		}
+	}
+	return names
+}
+
+// transactRemoval is like transact, but records an operator's removal of image. The event names everything that the
+// actions delete, and is part of the first deletion.
+func (r *Registry) transactRemoval(
+	ctx context.Context, image oci.Image, decide func(catalog.View) ([]catalog.Action, error),
+) error {
+	return r.transact(ctx, func(v catalog.View) ([]catalog.Action, error) {
+		actions, err := decide(v)
+		if err != nil || len(actions) == 0 {
+			return nil, err
+		}
+
+		names := r.deletedNames(v, actions)
+		if len(names) == 0 { // only the pin of an import is removed
+			names = []deletedName{{image, 0}}
+		}
+
+		e := audit.New(ctx, audit.Remove)
+		for _, name := range names {
+			e.Images = append(e.Images, name.Image)
+		}
+		first := names[0].position
+		actions[first] = catalog.WithEvent(actions[first], e)
+		return actions, nil
+	})
+}
+
+// withExpiries adds an event to each of the actions that deletes one of s's names, and returns the actions.
+func (r *Registry) withExpiries(
+	ctx context.Context, v catalog.View, s *selection, actions []catalog.Action,
+) []catalog.Action {
+	rules := s.rulesByDigest()
+	for _, name := range r.deletedNames(v, actions) {
+		rule := rules[name.Digest]
+		if name.Tag != "" && name.TagSubject().IsZero() {
+			rule = s.ruleFor(name.Tag)
+		}
+
+		e := audit.New(ctx, audit.Expire, name.Image).Because(rule.describe())
+		actions[name.position] = catalog.WithEvent(actions[name.position], e)
+	}
+	return actions
+}
+
+// rulesByDigest returns the rule of each manifest's latest tag. Child manifests and signatures get their image's rule.
+func (s *selection) rulesByDigest() map[oci.Digest]*Rule {
+	rules := map[oci.Digest]*Rule{}
+	for _, image := range slices.Backward(s.versions()) {
+		parts := map[oci.Digest]bool{}
+		s.markReachable(image.Digest, parts)
+		for d := range parts {
+			rules[d] = s.ruleFor(image.Tag)
+		}
+	}
+	return rules
+}
+
+// describe returns the rule's settings as in the configuration file. r may be nil.
+func (r *Rule) describe() string {
+	if r == nil {
+		return "no remaining image needs it"
+	}
+
+	settings := []string{"match: " + r.Match.String(), "tags: " + r.Tags}
+	if r.KeepTags != KeepAll {
+		settings = append(settings, fmt.Sprintf("keep_tags: %d", r.KeepTags))
+	}
+	if r.KeepDigests != KeepAll {
+		settings = append(settings, fmt.Sprintf("keep_digests: %d", r.KeepDigests))
+	}
+	return "rule {" + strings.Join(settings, ", ") + "}"
+}
