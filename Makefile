@@ -218,16 +218,17 @@ dashboard-test: $(WEB)/node_modules build ## lint the dashboard, check that dash
 
 # The network namespace has an address that is not a loopback address, so that the browser can act as another host.
 dashboard-test-long: export REMOTE_ADDRESS = 192.0.2.1
-dashboard-test-long: $(WEB)/node_modules build ## test the dashboard with 14 hosts, p2pengine and a remote viewer; needs root
+dashboard-test-long: $(WEB)/node_modules build ## test the dashboard with 14 hosts, Docker and a remote viewer; needs root
 	./scripts/setup-test-tools.sh browser engines
 	unshare --net sh -c 'ip link set lo up && ip address add $$REMOTE_ADDRESS dev lo && exec "$$@"' sh \
 		$(BROWSER) -agents 11 -names ip-10-0-1-%d.eu-west-1.compute.internal $(WEB)/test/operator/long.js
 
 dashboard-screenshots: dashboard ## write docs/dashboard.png, and all pages to .cache/screenshots
-	$(GO) run ./scripts/browser -nodes 8 -mb 240 -limit 3MB $(WEB)/test/screenshots.js
+	$(MAKE) build
+	$(BROWSER) -nodes 8 -mb 240 -limit 3MB $(WEB)/test/screenshots.js
 
-dashboard-figures: $(WEB)/node_modules ## measure time to first paint, and node CPU time with a dashboard open
-	$(GO) run ./scripts/browser -nodes 5 $(WEB)/test/figures.js
+dashboard-figures: $(WEB)/node_modules build ## measure time to first paint, and node CPU time with a dashboard open
+	$(BROWSER) -nodes 5 $(WEB)/test/figures.js
 
 .PHONY: docs
 docs: ## build the documentation site into bin/site; preview it with python3 -m http.server -d bin/site

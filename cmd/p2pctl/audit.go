@@ -132,6 +132,12 @@ func eventDetails(e audit.Event) string {
 	} else if e.Result != "" {
 		details = append(details, e.Result)
 	}
+	if !e.Deployment.Switched.IsZero() {
+		details = append(details, "pinned")
+	}
+	if d := e.Deployment; d.Counted > 0 {
+		details = append(details, fmt.Sprintf("%d of %s ready", d.Ready, plural(d.Counted, "host")))
+	}
 	if e.Hosts != "" {
 		details = append(details, "hosts: "+e.Hosts)
 	}

@@ -55,10 +55,15 @@ func (d *deploymentReporter) send(ctx context.Context, outcome imageapi.Outcome)
 	q := d.request
 	q.Outcome = outcome
 	_, err := d.app.client.RunImageCommand(ctx, imageapi.Report, q)
-	if apiErr, ok := errors.AsType[*adminapi.Error](err); ok && apiErr.Status == http.StatusNotFound {
+	if hasStatus(err, http.StatusNotFound) {
 		return nil // the server predates these records, or has rejected the deployment
 	}
 	return err
+}
+
+func hasStatus(err error, status int) bool {
+	apiErr, ok := errors.AsType[*adminapi.Error](err)
+	return ok && apiErr.Status == status
 }
 
 // end reports the result, given the hosts' last progress and the command's error. Later calls do nothing. A failure to
@@ -70,6 +75,9 @@ func (d *deploymentReporter) end(ctx context.Context, r imageapi.Result, failure
 	d.hasEnded = true
 	d.stop()
 	d.renewing.Wait()
+	if hasStatus(failure, http.StatusUnauthorized) { // a report would count as another wrong password
+		return
+	}
 
 	outcome := d.outcome(r, failure)
 	if errors.Is(ctx.Err(), context.Canceled) && outcome.Result == audit.Failed {
@@ -100,7 +108,8 @@ func (d *deploymentReporter) outcome(r imageapi.Result, failure error) imageapi.
 	}
 
 	isFine := func(h imageapi.Host) bool { return h.Error == "" || strings.Contains(reason, h.Error) }
-	if groups := groupHosts(slices.DeleteFunc(slices.Concat(r.Hosts, r.Failed, engineWarnings(r)), isFine)); groups != nil {
+	failing := slices.DeleteFunc(slices.Concat(r.Hosts, r.Failed, engineWarnings(r)), isFine)
+	if groups := groupHosts(failing); len(groups) > 0 {
 		reason += "; " + d.app.joinHostNames(groups[0]) + ": " + groups[0][0].Error
 	}
 	outcome.Reason = reason

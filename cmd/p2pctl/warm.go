@@ -250,6 +250,7 @@ func (a *app) release(ctx context.Context, q imageapi.Request, pins []imageapi.P
 // switchTags pins the tags in q to their new digests and updates r with the result. It returns the warnings to print.
 func (a *app) switchTags(ctx context.Context, q imageapi.Request, r *adminapi.ImageResult) (string, error) {
 	pin := imageapi.Request{Images: q.Images, TTLSeconds: q.TTLSeconds, IfPinned: q.IfPinned, RolledBack: q.RolledBack}
+	pin.Deployment = q.Deployment
 	pinned, err := a.imageCommand(ctx, imageapi.SetPin, pin)
 	if err != nil {
 		return "", err

@@ -12,7 +12,7 @@ const DeploymentHeader = "Pullonce-Deployment"
 // maxKeyBytes limits Deployment.Key.
 const maxKeyBytes = 64
 
-// A Deployment connects a Warm request to the Report requests that follow it. The zero value means that none follow.
+// A Deployment connects a Warm request to the requests that follow it. The zero value means that no report follows.
 type Deployment struct {
 	Key      string // a random text that the client chooses
 	Rollback bool

@@ -89,7 +89,7 @@ type Request struct {
 	KeepPins bool `json:"keep_pins,omitempty"`
 	// Reason explains why an image is blocked.
 	Reason string `json:"reason,omitempty"`
-	// Deployment identifies the deployment that Warm starts, or that Report describes with Outcome.
+	// Deployment identifies the deployment that Warm starts, SetPin completes, or Report describes with Outcome.
 	Deployment Deployment `json:"-"`
 	Outcome    Outcome    `json:"outcome,omitzero"`
 }

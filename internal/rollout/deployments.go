@@ -72,18 +72,91 @@ func (o *Operator) newDeployment(ctx context.Context, q imageapi.Request) *deplo
 	return d
 }
 
+// findDeployment returns the deployment that the same user has started with q.Deployment.Key, on any server.
+func (o *Operator) findDeployment(ctx context.Context, q imageapi.Request) (*deployment, error) {
+	if q.Deployment.Key == "" {
+		return nil, fmt.Errorf("%w request: it has no %s header", imageapi.ErrInvalid, imageapi.DeploymentHeader)
+	}
+	id := deploymentID(q)
+	if d, isCached := o.deployments.Get(id); isCached {
+		return d, nil
+	}
+
+	events, _, err := o.deps.Catalog.Events(ctx, audit.Filter{ID: id, Actions: deploymentActions, Limit: 1})
+	if err != nil || len(events) == 0 {
+		return nil, fmt.Errorf("look up the deployment: %w", cmp.Or(err, oci.ErrNotFound))
+	}
+
+	e := events[0]
+	if e.Result == audit.Abandoned { // its client has returned
+		e.Result = audit.Running
+		e.Reason = ""
+		e.End = time.Time{}
+	}
+	return o.deployments.GetOrSet(id, &deployment{event: e}), nil
+}
+
+// publishPins publishes the pins that q requests. If they complete a deployment, the leader stores its record with
+// them, instead of an event for each pin.
+func (o *Operator) publishPins(ctx context.Context, q imageapi.Request, pins change) (imageapi.Result, error) {
+	d, err := o.findDeployment(ctx, q)
+	if err != nil {
+		return o.publish(ctx, pins)
+	}
+
+	d.mu.Lock()
+	e := d.event
+	d.mu.Unlock()
+	awaitsPins := e.Result == audit.Running && e.Deployment.Pin && e.Deployment.Switched.IsZero()
+	if !awaitsPins || !slices.Equal(e.Images, pins.Images) {
+		return o.publish(ctx, pins)
+	}
+
+	e.Deployment.Switched = time.Now().UTC()
+	e.Deployment.Reported = e.Deployment.Switched
+	pins.Event = e
+	out, err := o.publish(ctx, pins)
+	if err != nil {
+		return out, err
+	}
+
+	// Record it again, because the leader may predate events, or a report may have replaced its version.
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	d.event.Deployment.Switched = e.Deployment.Switched
+	o.recordDeployment(ctx, d)
+	return out, nil
+}
+
 // noteImages records the digests that d deploys.
 func (o *Operator) noteImages(ctx context.Context, d *deployment, images []oci.Image) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	d.event.Images = images
+	d.event.Images = nil
+	for _, image := range images {
+		if !slices.Contains(d.event.Images, image) {
+			d.event.Images = append(d.event.Images, image)
+		}
+	}
 	o.recordDeployment(ctx, d)
 }
 
 // recordDeployment stores d and renews its lease. It needs no quorum. The caller must hold d.mu.
 func (o *Operator) recordDeployment(ctx context.Context, d *deployment) {
-	d.event.Deployment.Reported = time.Now().UTC()
-	o.deps.Catalog.Record(ctx, d.event)
+	e := &d.event
+	if e.Deployment.Switched.IsZero() { // the leader may have stored it; see publishPins
+		f := audit.Filter{ID: e.ID, Actions: deploymentActions, Since: e.Time, Limit: 1}
+		if stored := o.deps.Catalog.Local().Events(f); len(stored) > 0 {
+			e.Deployment.Switched = stored[0].Deployment.Switched
+		}
+	}
+	if e.Result == audit.Failed && !e.Deployment.Switched.IsZero() {
+		e.Result = audit.Degraded
+		e.Reason = "the tags were switched, but the client reported a failure: " + e.Reason
+	}
+
+	e.Deployment.Reported = time.Now().UTC()
+	o.deps.Catalog.Record(ctx, *e)
 }
 
 // noteOutcome ends or renews d. It does nothing if d has ended.
@@ -92,9 +165,8 @@ func (o *Operator) noteOutcome(ctx context.Context, d *deployment, outcome image
 	defer d.mu.Unlock()
 
 	e := &d.event
-	isOpen := e.Result == audit.Running || e.Result == audit.Abandoned
 	isRenewal := outcome.Result == audit.Running
-	if !isOpen || (isRenewal && time.Since(e.Deployment.Reported) < minRenewalInterval) {
+	if e.Result != audit.Running || (isRenewal && time.Since(e.Deployment.Reported) < minRenewalInterval) {
 		return
 	}
 
@@ -102,7 +174,6 @@ func (o *Operator) noteOutcome(ctx context.Context, d *deployment, outcome image
 	e.Reason = outcome.Reason
 	e.Deployment.Ready = outcome.Ready
 	e.Deployment.Counted = outcome.Counted
-	e.End = time.Time{}
 	if !isRenewal {
 		e.End = time.Now().UTC()
 	}
@@ -111,38 +182,28 @@ func (o *Operator) noteOutcome(ctx context.Context, d *deployment, outcome image
 
 // outcomeOfWarm returns the outcome of a deployment whose client does not report, given the results of Warm.
 func outcomeOfWarm(r imageapi.Result, err error) imageapi.Outcome {
-	outcome := imageapi.Outcome{Result: audit.Failed, Ready: r.Ready(), Counted: len(r.Hosts)}
 	switch {
 	case err != nil:
-		outcome.Reason = err.Error()
+		return imageapi.Outcome{Result: audit.Failed, Reason: err.Error()}
 	case !r.Started:
-		outcome.Reason = "too few hosts can preload the images"
-	default:
-		outcome.Result = audit.Started
-		outcome.Reason = "the client does not report whether the hosts became ready"
+		const reason = "too few hosts can preload the images"
+		return imageapi.Outcome{Result: audit.Failed, Reason: reason, Counted: len(r.Hosts)}
 	}
-	return outcome
+	return imageapi.Outcome{Result: audit.Started, Reason: "the client does not report whether the hosts became ready"}
 }
 
-// Report renews or ends the deployment that the same user has started with q.Deployment.Key, on any server. It does not
-// require a quorum. It returns oci.ErrNotFound for an unknown deployment, and ignores a report after the last one.
+// Report renews or ends the deployment that Warm has started with the same q.Deployment.Key. It does not require a
+// quorum. It returns oci.ErrNotFound for an unknown deployment, and ignores the reports that follow the result.
 func (o *Operator) Report(ctx context.Context, q imageapi.Request) (out imageapi.Result, _ error) {
 	if err := cmp.Or(o.checkServer(), checkOutcome(q.Outcome)); err != nil {
 		return out, err
 	}
 
-	id := deploymentID(q)
-	d, isCached := o.deployments.Get(id)
-	if !isCached {
-		events, _, err := o.deps.Catalog.Events(ctx, audit.Filter{ID: id, Actions: deploymentActions, Limit: 1})
-		if err != nil || len(events) == 0 {
-			return out, fmt.Errorf("look up the deployment: %w", cmp.Or(err, oci.ErrNotFound))
-		}
-		d = o.deployments.GetOrSet(id, &deployment{event: events[0]})
+	d, err := o.findDeployment(ctx, q)
+	if err == nil {
+		o.noteOutcome(ctx, d, q.Outcome)
 	}
-
-	o.noteOutcome(ctx, d, q.Outcome)
-	return out, nil
+	return out, err
 }
 
 func checkOutcome(outcome imageapi.Outcome) error {

@@ -7,7 +7,7 @@
 //
 // A warm-up job tells selected hosts to fetch an image and keep it cached for a given time. A keep rule makes the
 // leader maintain such a job indefinitely, tracking a name's current digest. A hold is a temporary pin during a
-// deployment.
+// deployment, which is recorded as an audit event (deployments.go).
 //
 // Start with operator.go for the commands, and with [Service.Run] for the background work. A Service has the following
 // components. Each owns its state and depends only on components listed after it.

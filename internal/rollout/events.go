@@ -3,6 +3,7 @@ package rollout
 import (
 	"context"
 	"encoding/json"
+	"slices"
 	"time"
 
 	"github.com/pullonce/pullonce/internal/audit"
@@ -39,6 +40,9 @@ func decodeEvent(ctx context.Context, q *rolloutpb.ChangeRequest) (e audit.Event
 func (q change) recorded(do catalog.Action, n int, image oci.Image) catalog.Action {
 	if q.Event.Action == "" {
 		return do
+	}
+	if slices.Contains(deploymentActions, q.Event.Action) { // one event covers all images; see publishPins
+		return catalog.WithEvent(do, q.Event)
 	}
 
 	e := q.Event.Part(n, q.Event.Action, image)

@@ -313,7 +313,7 @@ func (o *Operator) Pin(ctx context.Context, q imageapi.Request) (imageapi.Result
 		}
 	}
 
-	return o.publish(ctx, change{
+	return o.publishPins(ctx, q, change{
 		Kind:       changePin,
 		Images:     images,
 		Duration:   seconds(q.TTLSeconds),

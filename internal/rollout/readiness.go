@@ -13,9 +13,9 @@ import (
 
 // addReadiness sets Ready and Uncounted for each of s.Hosts, which must be parallel to the watched outcomes.
 //
-// While the deployment's job is in the plan, the verdicts are those of Progress. Otherwise, a host is ready if it has the
-// layers of one platform, as in Inspect. However, the layers do not show that an unsuccessful deployment has reached
-// the engines or the requested platforms.
+// While the deployment's job is in the plan, the verdicts are those of Progress. Otherwise, a host is ready if it has
+// the layers of one platform, as in Inspect. However, the layers do not show that an unsuccessful deployment has
+// reached the engines or the requested platforms.
 func (o *Operator) addReadiness(
 	ctx context.Context, s imageapi.Swarm, e audit.Event, watched []outcome[*rolloutpb.WatchReply],
 ) {

@@ -45,7 +45,7 @@ func main() {
 	flag.Int64Var(&o.megabytes, "mb", 24, "size of the image shop/api:2.4, in MB")
 	flag.StringVar(&o.limit, "limit", "", "limits.peer_download of the last node, so that there is a slow host to show")
 	flag.StringVar(&o.names, "names", "web-%d", "format of the host names")
-	flag.StringVar(&o.programs, "programs", "", "directory with p2pd, p2pctl and p2pengine (default: build p2pd)")
+	flag.StringVar(&o.programs, "programs", "bin", "directory with p2pd, p2pctl and p2pengine")
 	flag.Parse()
 
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
@@ -77,18 +77,14 @@ func run(ctx context.Context, script string, o options) error {
 	}
 	defer func() { _ = upstream.Close() }()
 
-	program := filepath.Join(o.programs, "p2pd")
-	if o.programs == "" {
-		program, err = procfarm.Build(ctx, dir)
-	}
 	password := filepath.Join(dir, "password")
-	err = errors.Join(err, os.WriteFile(password, []byte("secret"), 0o600), addImages(upstream, dir, o.megabytes*1e6/100))
+	err = errors.Join(os.WriteFile(password, []byte("secret"), 0o600), addImages(upstream, dir, o.megabytes*1e6/100))
 	if err != nil {
 		return err
 	}
 
 	farm, err := procfarm.New(procfarm.Config{
-		Program:  program,
+		Program:  filepath.Join(o.programs, "p2pd"),
 		Dir:      dir,
 		Nodes:    o.servers,
 		Agents:   o.agents,

@@ -7,6 +7,11 @@ var descriptions = map[string]string{
 		"the local copies of the catalog and of pushed images must also be up to date. Until then, the status is " +
 		"503, and the response contains the reason. A node can serve pulls before it is ready.",
 
+	"POST /v1/images/report": "To record a deployment's result, send the header `Pullonce-Deployment: warm KEY` or " +
+		"`rollback KEY` with its warm, pin and report requests, where KEY is a random text of up to 64 bytes. Report " +
+		"the result running every 15 seconds, and finally succeeded, degraded or failed. Without the header, a warm " +
+		"request is recorded as started or failed.",
+
 	"GET /v1/status": "The node waits until all members have responded or the timeout expires. With brief=true, " +
 		"the members field contains only the 50 least healthy nodes. docs/runbook.md explains each kind of warning.",
 

@@ -8,6 +8,7 @@ import (
 	"net/http/httptest"
 	"path"
 	"reflect"
+	"slices"
 	"strconv"
 	"strings"
 	"testing"
@@ -211,6 +212,10 @@ func describePaths(t *testing.T, types schemas) map[string]object {
 		}
 		if strings.HasPrefix(route, "POST ") {
 			params = append(params, object{"name": deadlineHeader, "in": "header", "schema": object{"type": "string"}})
+		}
+		if slices.Contains([]string{"/v1/images/warm", "/v1/images/pin", "/v1/images/report"}, route[len("POST "):]) {
+			params = append(params,
+				object{"name": imageapi.DeploymentHeader, "in": "header", "schema": object{"type": "string"}})
 		}
 		if params != nil {
 			operation["parameters"] = params

@@ -93,8 +93,8 @@ func (d *Dashboard) recentDeployments(
 	return v, lifetime, nil
 }
 
-// forLockedPage returns a deployment of public images without its actor. If the deployment failed before it reached the
-// hosts, its reason is omitted too, because it may quote a block or the node's configuration.
+// forLockedPage returns a deployment of public images without its actor. If the deployment failed before it reached
+// the hosts, its reason is omitted too, because it may quote a block or the node's configuration.
 func forLockedPage(e audit.Event) audit.Event {
 	e.Actor = audit.Actor{}
 	if e.Result == audit.Failed && e.Deployment.Counted == 0 {

@@ -81,7 +81,7 @@
       </div>
       <${Oa} isLatest=${!1} />
     </div>
-    <${ir} reports=${it.value&&n} entry=${t} />`}function Ra({action:e,hosts:t,deployment:n={}}){let{pin:o,engine:l,platforms:s}=n;return[e,o&&e!=="rollback"&&"--pin",l&&"--engine",t&&`--hosts ${Ut(t.split(","),5)}`,s&&`--platform ${s.join()}`].filter(Boolean).join(" ")}function Na({time:e,end:t}){return t&&wn((Date.parse(t)-Date.parse(e))/1e3)}function Zf({event:e}){let t=[`started ${et(e.time)}${e.by?` by ${e.by}`:""}`,e.end&&`took ${Na(e)}`,`ID ${e.id}`];return _`
+    <${ir} reports=${it.value&&n} entry=${t} />`}function Ra({action:e,hosts:t,deployment:n={}}){let{pin:o,engine:l,platforms:s}=n;return[e,o&&e!=="rollback"&&"--pin",l&&"--engine",t&&`--hosts ${Ut(t.split(","),5)}`,s&&`--platform ${s.join()}`].filter(Boolean).join(" ")}function Na({time:e,end:t}){return t&&wn((Date.parse(t)-Date.parse(e))/1e3)}function Zf({event:e}){let t=[`started ${et(e.time)}${e.by?` by ${e.by}`:""}`,e.deployment?.switched&&"tags switched",e.end&&`took ${Na(e)}`,`ID ${e.id}`];return _`
     <section class="card alarm result ${ql(e)}">
       <div class="row">
         <div class="tags"><${Yl} event=${e} /><code>${Ra(e)}</code></div>

@@ -76,6 +76,7 @@ function durationOf({ time, end }) {
 function Summary({ event }) {
   const facts = [
     `started ${clock(event.time)}${event.by ? ` by ${event.by}` : ''}`,
+    event.deployment?.switched && 'tags switched',
     event.end && `took ${durationOf(event)}`,
     `ID ${event.id}`,
   ];

@@ -79,7 +79,15 @@
  * @property {string} [reason]
  * @property {string} [end]
  * @property {string} [result]
- * @property {{ pin?: boolean, engine?: boolean, platforms?: string[], ready?: number, counted?: number }} [deployment]
+ * @property {DeploymentDetails} [deployment]
+ */
+
+/**
+ * @typedef {object} DeploymentDetails
+ * @property {boolean} [pin]
+ * @property {boolean} [engine]
+ * @property {string[]} [platforms]
+ * @property {string} [switched]
  */
 
 /**

@@ -1,7 +1,7 @@
 // Prints the time to the first paint, and the CPU time of idle nodes while a page is open. It needs Linux.
 import { readFileSync } from 'node:fs';
 import { setTimeout as sleep } from 'node:timers/promises';
-import { browser, loaded, newPage, nodes, pull } from './farm.js';
+import { browser, loaded, newPage, nodes, p2pctl, pull } from './farm.js';
 
 const SECONDS = 30;
 
@@ -25,6 +25,7 @@ for (let run = 0; run < 5; run++) {
   console.log(`first paint after ${await paintOf('paint')} ms, with data after ${await paintOf('largest-contentful-paint')} ms`);
   await page.close();
 }
+await p2pctl('warm', 'shop/api:2.4');
 await sleep(20_000); // the swarms of the pull end
 await measure('No page');
 const page = await newPage();

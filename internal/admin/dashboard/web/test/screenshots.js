@@ -1,8 +1,8 @@
 // Writes the picture of the README, and all pages to .cache/screenshots.
 import { writeFile } from 'node:fs/promises';
-import { browser, eventually, get, inEachLook, loaded, newPage, nodes, pretendLargeFarm, pull, setRate } from './farm.js';
+import { browser, eventually, get, inEachLook, loaded, newPage, nodes, pretendLargeFarm, pull, setRate, tryP2pctl } from './farm.js';
 
-const page = await newPage({ colorScheme: 'dark', deviceScaleFactor: 1.5 });
+const page = await newPage({ colorScheme: 'dark', viewport: { width: 1440, height: 924 }, deviceScaleFactor: 1.5 });
 const shoot = name => inEachLook(page, look => page.screenshot({ path: `.cache/screenshots/${name}-${look}.png`, fullPage: true, scale: 'css' }));
 const open = title => page.goto(`/#${title.toLowerCase()}`).then(() => loaded(page, title));
 
@@ -19,7 +19,7 @@ async function shootWithoutAlarm() {
   await linkWithoutBadge.waitFor();
   await page.locator('.node text', { hasText: /^[5-9]\d%/ }).first().waitFor();
   const wasHealthy = await linkWithoutBadge.isVisible();
-  const picture = await page.screenshot({ clip: { x: 0, y: 0, width: 1440, height: 862 } });
+  const picture = await page.screenshot({ clip: { x: 0, y: 0, width: 1440, height: 924 } });
   if (!wasHealthy || !await linkWithoutBadge.isVisible()) throw new Error('the screenshot shows an alarm');
   return picture;
 }
@@ -29,13 +29,13 @@ await pull(nodes, 'library/redis', '8');
 await pull(nodes, 'library/redis', '8');
 await open('Overview');
 await setRate(7e6);
-const pulling = pull(nodes.slice(0, -1), 'shop/api', '2.4');
-pull(nodes.slice(-1), 'shop/api', '2.4').catch(() => {}); // the slow host is killed before it is ready
+const warming = tryP2pctl('warm', 'shop/api:2.4', '--pin', '--wait', '85%'); // the slow host is killed before it is ready
 await page.getByText(/with Pullonce: [\d.]+ MiB/).waitFor();
 await open('Deployment');
 await writeFile('docs/dashboard.png', await eventually(shootWithoutAlarm));
 await shoot('deployment');
-await pulling;
+await warming;
+await pull([nodes[0]], 'shop/api', '2.4');
 for (const title of ['Overview', 'Hosts', 'Images', 'Catalog', 'Pulls']) await open(title).then(() => shoot(title.toLowerCase()));
 await page.getByRole('link', { name: 'shop/api:2.4' }).first().click();
 await page.locator('.waterfall').waitFor();
