@@ -87,7 +87,7 @@ export async function inEachLook(page, f, looks = [[390, 'dark'], [390, 'light']
 }
 
 // pretendLargeFarm replaces the events of a page by those of 1,000 hosts, and returns the image that they receive. 20 hosts are gone, and
-// 200 have a full disk. That stream ends after these events.
+// 200 have a full disk.
 export async function pretendLargeFarm(page) {
   const status = JSON.parse(await get(`${nodes[0].admin}/v1/status`)), ids = Array.from({ length: 1000 }, (_, i) => `host-${i}`);
   const template = status.members.find(m => m.node), isGone = i => i % 50 === 7, size = 2 ** 28;
@@ -112,7 +112,8 @@ export async function pretendLargeFarm(page) {
   await page.routeWebSocket(/v1\/events/, socket => {
     if (!pretending) return socket.connectToServer();
     for (const event of events) socket.send(event);
-    socket.close();
+    const keepAlive = setInterval(() => socket.send(events[1]), 5000).unref();
+    socket.onClose(() => clearInterval(keepAlive));
   });
   page.stopPretending = () => { pretending = false; };
   await page.reload(); // the route applies only to new documents

@@ -127,7 +127,6 @@ async function aLargeFarmStaysUsable() {
   await page.evaluate(axe.source);
   await see('988 others');
   await seeCount('.hosts li', 50);
-  await see('No connection to this node');
   await page.goto('/#hosts');
   await seeCount('tbody tr', 50);
   await seeCount('tbody tr:has-text("gone")', 20);

@@ -45,6 +45,7 @@ export async function runDocker(t, node) {
     pidfile: `${directory}/pid`,
     'storage-driver': 'vfs',
     bridge: 'none',
+    'ip-forward': false,
     iptables: false,
     ip6tables: false,
     'log-level': 'error',
