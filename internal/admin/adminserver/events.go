@@ -1,6 +1,7 @@
 package adminserver
 
 import (
+	"cmp"
 	"context"
 	"net/http"
 	"os/user"
@@ -56,7 +57,8 @@ func (h *Handler) listEvents(ctx context.Context, r *http.Request) (_ adminapi.R
 func (h *Handler) withActor(r *http.Request) *http.Request {
 	actor := audit.Actor{Host: h.cfg.Name, AdminToken: !h.cfg.UnixSocket}
 	if h.cfg.UnixSocket {
-		actor.LocalUser, _ = r.Context().Value(callerNameKey{}).(string)
+		name, _ := r.Context().Value(callerNameKey{}).(string)
+		actor.LocalUser = cmp.Or(name, "unknown user")
 	}
 	return r.WithContext(audit.WithActor(r.Context(), actor))
 }

@@ -1,0 +1,35 @@
+package catalog
+
+import (
+	"testing"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/audit"
+)
+
+func TestLeaderDeletesExpiredEvents(t *testing.T) {
+	withSeeds(t, 1, func(t *testing.T, n *fakeNetwork) {
+		all := n.addServers(3)
+		for _, f := range all {
+			f.start()
+		}
+		n.waitForVoters(40*time.Second, 3)
+
+		old, recent := audit.New(t.Context(), audit.Backup), audit.New(t.Context(), audit.Backup)
+		old.Time = old.Time.Add(pruneInterval - audit.MaxAge)
+		all[0].catalog.Record(t.Context(), old)
+		all[1].catalog.Record(t.Context(), recent)
+		if events, _, err := all[2].catalog.Events(t.Context(), audit.Filter{}); len(events) != 2 {
+			t.Fatalf("Events() = %v, %v; want two events", events, err)
+		}
+
+		time.Sleep(3 * pruneInterval)
+		for _, f := range all {
+			v := f.catalog.Local()
+			if events := v.Events(audit.Filter{}); len(events) != 1 || events[0].ID != recent.ID || v.Written() {
+				t.Errorf("%s has the events %v, and Written() = %t; want the recent event and false",
+					f.id, events, v.Written())
+			}
+		}
+	})
+}
