@@ -15,7 +15,7 @@ type Filter struct {
 	ID      string
 	Actions []Action // any of these
 	// Image matches the events with an image that has the same repository, tag and digest. Each part is optional.
-	Image oci.Image
+	Image oci.Image `json:"-"`
 	// ShortDigest requires the image's digest to begin with these hex digits.
 	ShortDigest string
 	// User matches the actor's farm user or local user.

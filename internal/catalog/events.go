@@ -35,8 +35,27 @@ func (c *Catalog) Events(ctx context.Context, f audit.Filter) (events []audit.Ev
 	if !c.cfg.Server {
 		return nil, false, errAgent
 	}
-	_, err := c.awaitCatchUp(ctx)
+
+	index, err := c.Index(ctx)
+	if r := c.local.current(); err == nil && (r == nil || !r.hasApplied(index)) {
+		// A follower learns of the latest commit only with the next heartbeat, so the leader can answer sooner.
+		if events, ok := c.askLeaderForEvents(ctx, f); ok {
+			return events, false, nil
+		}
+		_, err = c.awaitCatchUp(ctx)
+	}
 	return c.Local().Events(f), err != nil, nil
+}
+
+func (c *Catalog) askLeaderForEvents(ctx context.Context, f audit.Filter) (_ []audit.Event, ok bool) {
+	if !c.members.recentReplies()[c.route().leader].GetEvents() {
+		return nil, false
+	}
+
+	ctx, cancel := c.deps.Latency.WithTimeout(ctx, c.cfg.CallTimeout)
+	defer cancel()
+	events, err := c.LeaderEvents(ctx, f)
+	return events, err == nil
 }
 
 // tendEvents deletes expired events, and copies events to the servers that predate them, until ctx is done.

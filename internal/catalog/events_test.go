@@ -5,6 +5,7 @@ import (
 	"time"
 
 	"github.com/pullonce/pullonce/internal/audit"
+	catalogpb "github.com/pullonce/pullonce/proto/catalog"
 )
 
 func TestLeaderDeletesExpiredEvents(t *testing.T) {
@@ -21,6 +22,11 @@ func TestLeaderDeletesExpiredEvents(t *testing.T) {
 		all[1].catalog.Record(t.Context(), recent)
 		if events, _, err := all[2].catalog.Events(t.Context(), audit.Filter{}); len(events) != 2 {
 			t.Fatalf("Events() = %v, %v; want two events", events, err)
+		}
+
+		query := &catalogpb.QueryRequest{Query: &catalogpb.Query{Kind: catalogpb.Query_KIND_EVENTS, Name: "{}"}}
+		if reply, err := (&server{catalog: all[0].catalog}).Query(t.Context(), query); err == nil {
+			t.Errorf("Query(), which agents may call, = %v; want an error for events", reply)
 		}
 
 		time.Sleep(3 * pruneInterval)

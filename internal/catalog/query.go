@@ -96,7 +96,11 @@ func (c *Catalog) confirmation(catalog string) *catalogpb.Confirmation {
 
 // isSettingsQuery reports whether q reads settings. Only servers may do that, because settings include password hashes.
 func isSettingsQuery(q *catalogpb.Query) bool {
-	return q.GetKind() == catalogpb.Query_KIND_SETTING || q.GetKind() == catalogpb.Query_KIND_SETTINGS
+	switch q.GetKind() {
+	case catalogpb.Query_KIND_SETTING, catalogpb.Query_KIND_SETTINGS, catalogpb.Query_KIND_EVENTS:
+		return true
+	}
+	return false
 }
 
 // isBehind reports whether r is missing changes that another server has applied. Reading from r could then miss a

@@ -354,6 +354,7 @@ func (r *replica) applyChecked(ctx context.Context, c Command, check func(View, 
 		r.appending.RUnlock()
 		return Result{Err: rejection}, nil
 	}
+	c.Do = r.machine.View().Describe(c.Do)
 	future := r.raft.ApplyLog(c.Entry(), r.cfg.CallTimeout)
 	r.appending.RUnlock()
 

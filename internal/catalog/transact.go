@@ -141,7 +141,8 @@ func (r *replica) appendLocked(ctx context.Context, decide func(View) ([]Action,
 		return nil, noQuorum(ctx, err)
 	}
 
-	actions, err := decide(r.machine.View())
+	view := r.machine.View()
+	actions, err := decide(view)
 	if err != nil {
 		return nil, err
 	}
@@ -156,7 +157,7 @@ func (r *replica) appendLocked(ctx context.Context, decide func(View) ([]Action,
 		if r.raft.CurrentTerm() != term { // another leader may have written meanwhile
 			return nil, ErrUncertain
 		}
-		futures = append(futures, r.raft.ApplyLog(Command{Time: now, Do: do}.Entry(), 0))
+		futures = append(futures, r.raft.ApplyLog(Command{Time: now, Do: view.Describe(do)}.Entry(), 0))
 	}
 
 	return futures, nil

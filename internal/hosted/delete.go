@@ -37,11 +37,6 @@ func (r *Registry) delete(ctx context.Context, action catalog.Action) error {
 	if err := r.writable(ctx); err != nil { // fail early, or the deletion could apply after we report an error
 		return err
 	}
-	v, err := r.catalog.Latest(ctx)
-	if err != nil {
-		return err
-	}
-
-	_, err = r.apply(ctx, catalog.WithEvent(action, r.deletionEvent(ctx, v, action)))
+	_, err := r.apply(ctx, catalog.WithEvent(action, r.deletionEvent(ctx, action)))
 	return err
 }

@@ -3,7 +3,6 @@ package hosted
 import (
 	"context"
 	"fmt"
-	"math"
 	"slices"
 	"strings"
 
@@ -39,12 +38,11 @@ func withTags(repo oci.Repository, d oci.Digest, tags []string) (names []oci.Ima
 	return names
 }
 
-// deletedBy returns the tag, manifest or blob in v that an action deletes, and reports whether it deletes one.
-func (r *Registry) deletedBy(v catalog.View, action catalog.Action) (oci.Image, bool) {
+// deletedBy returns the tag, manifest or blob that an action deletes, and reports whether it deletes one.
+func (r *Registry) deletedBy(action catalog.Action) (oci.Image, bool) {
 	switch do := action.(type) {
 	case catalog.DeleteTag:
-		t, _ := v.Tag(do.Repository, do.Tag)
-		return oci.Image{Repository: nameOf(r.repository(do.Repository)), Tag: do.Tag, Digest: t.Digest}, true
+		return oci.Image{Repository: nameOf(r.repository(do.Repository)), Tag: do.Tag}, true
 	case catalog.DeleteManifest:
 		return oci.Image{Repository: nameOf(r.repository(do.Repository)), Digest: do.Digest}, true
 	case catalog.RemoveRepoLink:
@@ -53,20 +51,11 @@ func (r *Registry) deletedBy(v catalog.View, action catalog.Action) (oci.Image, 
 	return oci.Image{}, false
 }
 
-// deletionEvent returns the event for a client's deletion. It names the tags that are deleted with a manifest.
-func (r *Registry) deletionEvent(ctx context.Context, v catalog.View, action catalog.Action) audit.Event {
-	image, _ := r.deletedBy(v, action)
+// deletionEvent returns the event for a client's deletion. The leader completes its image; see View.Describe.
+func (r *Registry) deletionEvent(ctx context.Context, action catalog.Action) audit.Event {
+	image, _ := r.deletedBy(action)
 	e := r.newEvent(ctx, audit.Delete, image)
-
-	switch do := action.(type) {
-	case catalog.DeleteManifest:
-		var tags []string
-		for _, t := range v.Tags(do.Repository, "", math.MaxInt) {
-			if t.Digest == do.Digest {
-				tags = append(tags, t.Name)
-			}
-		}
-		e.Images = withTags(image.Repository, do.Digest, tags)
+	switch action.(type) {
 	case catalog.DeleteTag:
 		e.Reason = "only the tag"
 	case catalog.RemoveRepoLink:
@@ -85,7 +74,11 @@ type deletedName struct {
 func (r *Registry) deletedNames(v catalog.View, actions []catalog.Action) (names []deletedName) {
 	named := map[oci.Digest]bool{}
 	for i, action := range actions {
-		image, ok := r.deletedBy(v, action)
+		image, ok := r.deletedBy(action)
+		if do, isTag := action.(catalog.DeleteTag); isTag {
+			t, _ := v.Tag(do.Repository, do.Tag)
+			image.Digest = t.Digest
+		}
 		if ok && (image.Tag != "" || !named[image.Digest]) {
 			named[image.Digest] = true
 			names = append(names, deletedName{image, i})
@@ -114,10 +107,19 @@ func (r *Registry) transactRemoval(
 		for _, name := range names {
 			e.Images = append(e.Images, name.Image)
 		}
+
 		first := names[0].position
+		if i := slices.IndexFunc(actions[:first], isUnpin); i >= 0 {
+			first = i
+		}
 		actions[first] = catalog.WithEvent(actions[first], e)
 		return actions, nil
 	})
+}
+
+func isUnpin(action catalog.Action) bool {
+	_, ok := action.(catalog.Unpin)
+	return ok
 }
 
 // withExpiries adds an event to each of the actions that deletes one of s's names, and returns the actions.

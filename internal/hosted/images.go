@@ -36,13 +36,15 @@ func (r *Registry) Retag(ctx context.Context, image oci.Image, node string, e au
 	}
 
 	path := image.Repository.Path
+	e = e.Part(0, audit.Retag, image)
 	return r.transact(ctx, func(v catalog.View) (actions []catalog.Action, _ error) {
 		if _, ok := v.Manifest(path, image.Digest); !ok {
 			return nil, fmt.Errorf("%s: %w", image.ByDigest(), oci.ErrNotFound)
 		}
 
 		if pin, ok := v.Pin(image.ByTag().String()); ok {
-			actions = append(actions, catalog.PutPin{Name: pin.Name, Digest: image.Digest, Until: pin.Until})
+			move := catalog.PutPin{Name: pin.Name, Digest: image.Digest, Until: pin.Until}
+			actions = append(actions, catalog.WithEvent(move, e))
 		}
 
 		record := pushRecord{
@@ -53,8 +55,7 @@ func (r *Registry) Retag(ctx context.Context, image oci.Image, node string, e au
 			Tags:   []string{image.Tag},
 		}
 		put := catalog.PutTag{Repository: path, Tag: image.Tag, Digest: image.Digest}
-		return append(actions, catalog.WithEvent(put, e.Part(0, audit.Retag, image)),
-			record.store(path, v.Index()+1)), nil
+		return append(actions, catalog.WithEvent(put, e), record.store(path, v.Index()+1)), nil
 	})
 }
 

@@ -80,16 +80,18 @@ func (r *Registry) SetTags(ctx context.Context, images []oci.Image, node string,
 				return nil, fmt.Errorf("%s: %w", image.ByDigest(), oci.ErrNotFound)
 			}
 
+			event := e.Part(n, audit.Import, image)
 			rejection := r.CheckPins(v, put)
 			if rejection != nil && movePins {
 				pin, _ := v.Pin(image.ByTag().String())
-				actions = append(actions, catalog.PutPin{Name: pin.Name, Digest: image.Digest, Until: pin.Until})
+				move := catalog.PutPin{Name: pin.Name, Digest: image.Digest, Until: pin.Until}
+				actions = append(actions, catalog.WithEvent(move, event))
 				rejection = nil
 			}
 			if err := errors.Join(catalog.Command{Do: put}.Check(), rejection); err != nil {
 				return nil, fmt.Errorf("%w: %s", imageapi.ErrRefused, err.Error())
 			}
-			actions = append(actions, catalog.WithEvent(put, e.Part(n, audit.Import, image)))
+			actions = append(actions, catalog.WithEvent(put, event))
 
 			if r.Hosts(image.Repository) {
 				push := imageapi.Push{Digest: image.Digest, Time: time.Now().UTC(), Node: node}

@@ -114,7 +114,7 @@ func oldPinHistories(v catalog.View) (keys []string) {
 func (o *Operator) History(ctx context.Context, q imageapi.Request) (out imageapi.Result, err error) {
 	if f, ok := o.digestSelection(q); ok {
 		out.History, err = o.digestHistory(ctx, q.Images[0], f)
-		o.addRemovers(q, f, out.History)
+		o.addRemovers(ctx, q, f, out.History)
 		return out, err
 	}
 
@@ -125,20 +125,21 @@ func (o *Operator) History(ctx context.Context, q imageapi.Request) (out imageap
 	tag := images[0].ByTag()
 	out.Pins = o.describe(imageapi.Image{Name: tag}).Pins
 	out.History, err = o.history(ctx, p, tag)
-	o.addRemovers(q, audit.Filter{Image: oci.Image{Repository: tag.Repository}}, out.History)
+	o.addRemovers(ctx, q, audit.Filter{Image: oci.Image{Repository: tag.Repository}}, out.History)
 	return out, err
 }
 
 // addRemovers sets RemovedBy in the history's removed entries, from the events that f selects. It does nothing for a
 // deployer, who may not read events.
-func (o *Operator) addRemovers(q imageapi.Request, f audit.Filter, history []imageapi.Push) {
+func (o *Operator) addRemovers(ctx context.Context, q imageapi.Request, f audit.Filter, history []imageapi.Push) {
 	if q.User != "" || !slices.ContainsFunc(history, func(entry imageapi.Push) bool { return entry.Removed }) {
 		return
 	}
 
 	f.Actions = []audit.Action{audit.Delete, audit.Remove, audit.Expire}
+	events, _, _ := o.deps.Catalog.Events(ctx, f) // it fails only on an agent
 	removers := map[oci.Image]string{}
-	for _, e := range slices.Backward(o.deps.Catalog.Local().Events(f)) {
+	for _, e := range slices.Backward(events) {
 		remover := e.Actor.String()
 		if e.Action == audit.Expire {
 			remover = "retention"

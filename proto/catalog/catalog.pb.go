@@ -43,6 +43,7 @@ const (
 	Query_KIND_UNUSED       Query_Kind = 13
 	Query_KIND_SETTINGS     Query_Kind = 14
 	Query_KIND_REPLACED     Query_Kind = 15
+	Query_KIND_EVENTS       Query_Kind = 20 // name is the filter, and QueryResult.value is the events, both as JSON; only for servers
 )
 
 // Enum value maps for Query_Kind.
@@ -63,6 +64,7 @@ var (
 		13: "KIND_UNUSED",
 		14: "KIND_SETTINGS",
 		15: "KIND_REPLACED",
+		20: "KIND_EVENTS",
 	}
 	Query_Kind_value = map[string]int32{
 		"KIND_UNSPECIFIED":  0,
@@ -80,6 +82,7 @@ var (
 		"KIND_UNUSED":       13,
 		"KIND_SETTINGS":     14,
 		"KIND_REPLACED":     15,
+		"KIND_EVENTS":       20,
 	}
 )
 
@@ -1619,7 +1622,7 @@ const file_proto_catalog_catalog_proto_rawDesc = "" +
 	"\fconfirmation\x18\x05 \x01(\v2\x1e.pullonce.catalog.ConfirmationR\fconfirmation\"6\n" +
 	"\fConfirmation\x12\x12\n" +
 	"\x04raft\x18\x01 \x01(\tR\x04raft\x12\x12\n" +
-	"\x04term\x18\x02 \x01(\x04R\x04term\"\xb9\x04\n" +
+	"\x04term\x18\x02 \x01(\x04R\x04term\"\xca\x04\n" +
 	"\x05Query\x120\n" +
 	"\x04kind\x18\x01 \x01(\x0e2\x1c.pullonce.catalog.Query.KindR\x04kind\x12\x1e\n" +
 	"\n" +
@@ -1634,7 +1637,7 @@ const file_proto_catalog_catalog_proto_rawDesc = "" +
 	"\n" +
 	"known_hash\x18\t \x01(\fR\tknownHash\x12\x1b\n" +
 	"\tno_client\x18\n" +
-	" \x01(\bR\bnoClient\"\x95\x02\n" +
+	" \x01(\bR\bnoClient\"\xa6\x02\n" +
 	"\x04Kind\x12\x14\n" +
 	"\x10KIND_UNSPECIFIED\x10\x00\x12\f\n" +
 	"\bKIND_TAG\x10\x01\x12\r\n" +
@@ -1652,7 +1655,8 @@ const file_proto_catalog_catalog_proto_rawDesc = "" +
 	"\x0eKIND_HOLDS_ALL\x10\f\x12\x0f\n" +
 	"\vKIND_UNUSED\x10\r\x12\x11\n" +
 	"\rKIND_SETTINGS\x10\x0e\x12\x11\n" +
-	"\rKIND_REPLACED\x10\x0f\"\xdc\x04\n" +
+	"\rKIND_REPLACED\x10\x0f\x12\x0f\n" +
+	"\vKIND_EVENTS\x10\x14\"\xdc\x04\n" +
 	"\vQueryResult\x12\x14\n" +
 	"\x05found\x18\x01 \x01(\bR\x05found\x12\x14\n" +
 	"\x05index\x18\x02 \x01(\x04R\x05index\x12)\n" +

@@ -52,7 +52,7 @@ func (h *Handler) routes() map[string]endpoint {
 		"POST /v1/nodes/drain":  h.change(h.changes, h.drainNode).withParams("id", "cancel"),
 		"POST /v1/nodes/remove": h.change(h.changes, h.removeNode).withParams("id"),
 
-		"GET /v1/audit": {operatorOnly: true, serve: eventQueries(read(h.listEvents).serve)},
+		"GET /v1/audit": {operatorOnly: true, serve: eventQueries(reply(h.listEvents))},
 
 		// Only operators may read usernames, because knowing them makes password guessing easier.
 		"GET /v1/users":              {operatorOnly: true, serve: read(h.users).serve},

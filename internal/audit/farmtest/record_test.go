@@ -78,6 +78,7 @@ func (r *recorder) events(n *testfarm.Node, q adminapi.EventQuery) adminapi.Even
 // check verifies that each of the servers has exactly the expected events.
 func (r *recorder) check(servers ...*testfarm.Node) {
 	r.t.Helper()
+	time.Sleep(3 * time.Second) // a follower that is behind would ask the leader
 	for _, n := range servers {
 		r.Eventually("a quorum", func() bool { return !r.events(n, adminapi.EventQuery{}).Stale })
 		var got []string
@@ -311,6 +312,28 @@ func (r *recorder) revoke(n *testfarm.Node, id string) {
 	_, err = n.Admin().RevokeNode(r.t.Context(), id, true)
 	testfarm.NoError(r.t, err)
 	r.expect("* on %s|node-revoke|*%s*||", n.Name(), id)
+}
+
+// A follower learns of a commit only with the next heartbeat, which can take more than a second.
+func TestFollowerDeletesAndListsWithoutWaitingForItsReplica(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		r := start(t, 2, 0)
+		follower := r.Others(r.Nodes[0].Leader())[0]
+		h := testfarm.HostedAt(t, follower, "team/app")
+		digest := h.PushSmallImage(1, "v1").Digest.String()
+
+		began := time.Now()
+		h.Want(http.StatusAccepted, http.MethodDelete, "/manifests/v1", nil)
+		for _, name := range []string{app, app + ":v1", digest, digest[:15]} {
+			if list := r.events(follower, adminapi.EventQuery{Image: name}); len(list.Events) != 2 || list.Stale {
+				t.Errorf("events of %s = %+v; want the push and the deletion", name, list)
+			}
+		}
+		if list := r.events(follower, adminapi.EventQuery{Image: app + ":latest"}); len(list.Events) > 0 {
+			t.Errorf("events of another tag = %+v; want none", list)
+		}
+		testfarm.WantWithin(t, "deleting and listing", time.Since(began), 500*time.Millisecond)
+	})
 }
 
 func TestChangesWithoutQuorumAreRecordedLater(t *testing.T) {

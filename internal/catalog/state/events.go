@@ -2,6 +2,8 @@ package state
 
 import (
 	"cmp"
+	"context"
+	"encoding/json"
 	"fmt"
 	"iter"
 	"math"
@@ -13,6 +15,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/pullonce/pullonce/internal/audit"
+	"github.com/pullonce/pullonce/internal/oci"
 	catalogpb "github.com/pullonce/pullonce/proto/catalog"
 )
 
@@ -125,6 +128,80 @@ func (v View) Events(f audit.Filter) []audit.Event {
 
 	slices.SortStableFunc(events, func(a, b audit.Event) int { return b.Time.Compare(a.Time) })
 	return events[:min(len(events), limit)]
+}
+
+// A wireFilter is the encoding of an audit.Filter, whose Image has no text form if it lacks a repository.
+type wireFilter struct {
+	audit.Filter `json:"filter"`
+	Upstream     string     `json:"upstream"`
+	Path         string     `json:"path"`
+	Tag          string     `json:"tag"`
+	Digest       oci.Digest `json:"digest,omitzero"`
+}
+
+// LeaderEvents returns the events that f selects on the leader. It returns oci.ErrTooLarge if they exceed 1 MiB.
+func (query Reader) LeaderEvents(ctx context.Context, f audit.Filter) (events []audit.Event, _ error) {
+	repo := f.Image.Repository
+	raw, err := json.Marshal(wireFilter{f, repo.Upstream, repo.Path, f.Image.Tag, f.Image.Digest})
+	if err != nil {
+		return nil, err
+	}
+
+	res, err := query(ctx, &catalogpb.Query{Kind: catalogpb.Query_KIND_EVENTS, Name: string(raw)}, false)
+	if err != nil {
+		return nil, err
+	}
+	if res.GetMore() {
+		return nil, oci.ErrTooLarge
+	}
+	err = json.Unmarshal(res.GetValue(), &events)
+	return events, err
+}
+
+// queryEvents implements Reader.LeaderEvents.
+func queryEvents(v View, q *catalogpb.Query, res *catalogpb.QueryResult) (err error) {
+	const maxEvents = maxSettingsPage / 64 // no event is smaller, so this limit never shortens a result that fits
+
+	var f wireFilter
+	if err := json.Unmarshal([]byte(q.GetName()), &f); err != nil {
+		return err
+	}
+	f.Image = oci.Image{Repository: oci.Repository{Upstream: f.Upstream, Path: f.Path}, Tag: f.Tag, Digest: f.Digest}
+	f.Limit = min(cmp.Or(f.Limit, maxEvents), maxEvents)
+
+	res.Value, err = json.Marshal(v.Events(f.Filter))
+	if res.More = len(res.GetValue()) > maxSettingsPage; res.GetMore() {
+		res.Value = nil
+	}
+	return err
+}
+
+// Describe completes the event of a client's deletion with what only the leader knows: the digest of the deleted tag, or
+// the tags of the deleted manifest. It returns any other action unchanged.
+func (v View) Describe(action Action) Action {
+	r, ok := action.(recorded)
+	if !ok || !strings.HasPrefix(r.event.Key, classKeys(audit.Delete.Class())) {
+		return action
+	}
+	var e audit.Event
+	if json.Unmarshal(r.event.Value, &e) != nil || len(e.Images) != 1 {
+		return action
+	}
+
+	switch do := r.Action.(type) {
+	case DeleteTag:
+		t, _ := v.Tag(do.Repository, do.Tag)
+		e.Images[0].Digest = t.Digest
+	case DeleteManifest:
+		if m, ok := v.s.manifests.get(manifestKey(do.Repository, do.Digest)); ok && m.tagged > 0 {
+			repo := e.Images[0].Repository
+			e.Images = nil
+			for _, tag := range v.s.tagsOf(m) {
+				e.Images = append(e.Images, oci.Image{Repository: repo, Tag: tag, Digest: do.Digest})
+			}
+		}
+	}
+	return WithEvent(r.Action, e)
 }
 
 // ExpiredEvents yields the events that are older than audit.MaxAge, or that exceed the size of their class.

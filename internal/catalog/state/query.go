@@ -58,6 +58,8 @@ func (v View) Query(q *catalogpb.Query) (*catalogpb.QueryResult, error) {
 		querySettings(v, q, res)
 	case catalogpb.Query_KIND_HOLDS_ALL:
 		return res, queryHoldsAll(v, q, res)
+	case catalogpb.Query_KIND_EVENTS:
+		return res, queryEvents(v, q, res)
 	case catalogpb.Query_KIND_REPLACED:
 		res.Found = slices.Contains(v.Replaced(), name)
 	case catalogpb.Query_KIND_UNUSED:
