@@ -81,7 +81,7 @@ func (d *deploymentReporter) end(ctx context.Context, r imageapi.Result, failure
 
 	outcome := d.outcome(r, failure)
 	if errors.Is(ctx.Err(), context.Canceled) && outcome.Result == audit.Failed {
-		outcome.Reason = "p2pctl was interrupted: " + outcome.Reason
+		outcome.Reason = "interrupted: " + outcome.Reason
 	}
 	if err := d.send(context.WithoutCancel(ctx), outcome); err != nil && r.Started {
 		d.app.inform("cannot record the result, so the deployment may be listed as abandoned: %v", err)

@@ -107,7 +107,7 @@ func TestFailedDeploymentIsRecordedWithReason(t *testing.T) {
 		wantEvents(t, d.Nodes[0], v2, "warm running")
 		<-done
 
-		const interrupted = "warm failed; 0 of 3 hosts ready; p2pctl was interrupted"
+		const interrupted = "warm failed; 0 of 3 hosts ready; interrupted"
 		_, _ = d.warm(t.Context(), 20*time.Second)
 		e := wantEvents(t, d.Nodes[0], v2, interrupted,
 			"warm failed; 0 of 3 hosts ready; fewer than 95% of the hosts are ready; no tags were changed; node-")

@@ -35,7 +35,7 @@ type Deployment struct {
 func (e Event) asOf(now time.Time) Event {
 	if e.Result == Running && now.Sub(e.Deployment.Reported) > Lease {
 		e.Result = Abandoned
-		e.Reason = "p2pctl was killed or lost its connection before it reported a result"
+		e.Reason = "the client was killed or lost its connection before it reported a result"
 		if !e.Deployment.Switched.IsZero() {
 			e.Reason += ", but after it had switched the tags"
 		}
