@@ -119,6 +119,22 @@ components:
       required:
       - error
       type: object
+    EventList:
+      properties:
+        events:
+          items:
+            $ref: '#/components/schemas/audit.Event'
+          type: array
+        schema_version:
+          type: integer
+        stale:
+          type: boolean
+        truncated:
+          type: boolean
+      required:
+      - schema_version
+      - events
+      type: object
     FarmCA:
       properties:
         pem:
@@ -1472,6 +1488,53 @@ components:
       - advice
       - degrades
       type: object
+    audit.Actor:
+      properties:
+        admin_token:
+          type: boolean
+        anonymous:
+          type: boolean
+        host:
+          type: string
+        local_user:
+          type: string
+        user:
+          type: string
+      type: object
+    audit.Event:
+      properties:
+        action:
+          type: string
+        actor:
+          $ref: '#/components/schemas/audit.Actor'
+        end:
+          format: date-time
+          type: string
+        hosts:
+          type: string
+        id:
+          type: string
+        images:
+          items:
+            type: string
+          type: array
+        omitted_images:
+          type: integer
+        reason:
+          type: string
+        result:
+          type: string
+        target:
+          type: string
+        time:
+          format: date-time
+          type: string
+      required:
+      - id
+      - time
+      - actor
+      - action
+      type: object
     imageapi.Block:
       properties:
         digest:
@@ -1714,12 +1777,16 @@ components:
           type: string
         engine_hosts:
           type: string
+        name:
+          type: string
         node:
           type: string
         pin:
           type: boolean
         removed:
           type: boolean
+        removed_by:
+          type: string
         retag:
           type: boolean
         time:
@@ -2030,6 +2097,44 @@ paths:
         default:
           $ref: '#/components/responses/Error'
       summary: Check whether the node has joined its farm and is ready
+  /v1/audit:
+    get:
+      description: Only a server answers. The image parameter accepts a repository,
+        an image name or a digest, and since accepts an RFC 3339 time. Without a quorum,
+        the response has the field stale.
+      parameters:
+      - in: query
+        name: image
+        required: false
+        schema:
+          type: string
+      - in: query
+        name: user
+        required: false
+        schema:
+          type: string
+      - in: query
+        name: since
+        required: false
+        schema:
+          type: string
+      - in: query
+        name: limit
+        required: false
+        schema:
+          type: integer
+      responses:
+        '200':
+          content:
+            application/json:
+              schema:
+                $ref: '#/components/schemas/EventList'
+          description: Success
+        default:
+          $ref: '#/components/responses/Error'
+      security:
+      - adminToken: []
+      summary: List the farm's changes
   /v1/catalog:
     get:
       responses:

@@ -67,20 +67,19 @@ func (f Filter) MatchesImage(image oci.Image) bool {
 // Decoder returns a function that decodes the result of Event.Encode, and reports whether it is valid and matches f.
 // The function rejects most other events without decoding them.
 func (f Filter) Decoder() func(raw []byte) (Event, bool) {
-	texts := []string{f.ID, f.User, f.digits()}
+	texts := []string{f.ID, f.digits()}
 	if f.digits() == "" { // an event whose target is the digest may have no images
 		texts = append(texts, f.Image.Repository.Path, f.Image.Tag)
 	}
-
-	var required [][]byte
-	for _, text := range texts {
-		quoted, _ := json.Marshal(text) //nolint:errchkjson // a string always encodes
-		required = append(required, quoted[1:len(quoted)-1])
+	if f.User != "" {
+		quoted, _ := json.Marshal(f.User)              //nolint:errchkjson // a string always encodes
+		texts = append(texts, `user":`+string(quoted)) // also the end of "local_user"
 	}
+	required := slices.DeleteFunc(texts, func(text string) bool { return text == "" })
 
 	return func(raw []byte) (e Event, ok bool) {
 		for _, text := range required {
-			if !bytes.Contains(raw, text) {
+			if !bytes.Contains(raw, []byte(text)) {
 				return e, false
 			}
 		}

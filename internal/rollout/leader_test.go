@@ -52,7 +52,7 @@ func TestFullBlocklistAllowsUnblockingManifest(t *testing.T) {
 	for i := uint64(1); i < 10000 && err == nil; i++ {
 		var do []state.Action
 		b := imageapi.Block{Digest: digest(i), Manifests: []oci.Digest{digest(0)}}
-		if do, err = decideBlock(catalog.View(), b, nil); err == nil {
+		if do, err = decideBlock(catalog.View(), change{Block: b}); err == nil {
 			catalog.Apply(&raft.Log{Index: i, Data: state.Command{Do: do[0]}.Marshal()})
 		}
 	}
@@ -60,12 +60,12 @@ func TestFullBlocklistAllowsUnblockingManifest(t *testing.T) {
 		t.Fatalf("blocking an image with a full blocklist returned %v; want ErrRefused", err)
 	}
 
-	if _, err := decideBlock(catalog.View(), imageapi.Block{Digest: digest(1)}, nil); err != nil {
+	if _, err := decideBlock(catalog.View(), change{Block: imageapi.Block{Digest: digest(1)}}); err != nil {
 		t.Errorf("removing a manifest from an entry of a full blocklist failed: %v", err)
 	}
 
 	larger := imageapi.Block{Digest: digest(1), Manifests: []oci.Digest{digest(0), digest(2)}}
-	if _, err := decideBlock(catalog.View(), larger, nil); !errors.Is(err, imageapi.ErrRefused) {
+	if _, err := decideBlock(catalog.View(), change{Block: larger}); !errors.Is(err, imageapi.ErrRefused) {
 		t.Errorf("adding a manifest to an entry of a full blocklist returned %v; want ErrRefused", err)
 	}
 }

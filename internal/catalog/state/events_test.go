@@ -140,7 +140,7 @@ func BenchmarkEvents(b *testing.B) {
 	for name, f := range map[string]audit.Filter{
 		"newest":     {Limit: 100},
 		"one digest": {Limit: 100, Image: oci.Image{Digest: blob("build-0")}},
-		"decode all": {Limit: 100, User: "server-1"},
+		"decode all": {Limit: 100, Image: oci.Image{Repository: oci.Repository{Path: "team"}}},
 	} {
 		b.Run(name, func(b *testing.B) {
 			for b.Loop() {
