@@ -1501,12 +1501,35 @@ components:
         user:
           type: string
       type: object
+    audit.Deployment:
+      properties:
+        counted:
+          type: integer
+        engine:
+          type: boolean
+        pin:
+          type: boolean
+        platforms:
+          items:
+            type: string
+          type: array
+        ready:
+          type: integer
+        reported:
+          format: date-time
+          type: string
+        switched:
+          format: date-time
+          type: string
+      type: object
     audit.Event:
       properties:
         action:
           type: string
         actor:
           $ref: '#/components/schemas/audit.Actor'
+        deployment:
+          $ref: '#/components/schemas/audit.Deployment'
         end:
           format: date-time
           type: string
@@ -2328,6 +2351,16 @@ paths:
         required: false
         schema:
           type: string
+      - in: query
+        name: deployment
+        required: false
+        schema:
+          type: string
+      - in: query
+        name: audit
+        required: false
+        schema:
+          type: boolean
       responses:
         '200':
           content:
@@ -2615,6 +2648,10 @@ paths:
         name: Pullonce-Deadline
         schema:
           type: string
+      - in: header
+        name: Pullonce-Deployment
+        schema:
+          type: string
       requestBody:
         content:
           application/json:
@@ -2800,6 +2837,47 @@ paths:
       security:
       - adminToken: []
       summary: Remove an image
+  /v1/images/report:
+    post:
+      description: 'To record a deployment''s result, send the header `Pullonce-Deployment:
+        warm KEY` or `rollback KEY` with its warm, pin and report requests, where
+        KEY is a random text of up to 64 bytes. Report the result running every 15
+        seconds, and finally succeeded, degraded or failed. Without the header, a
+        warm request is recorded as started or failed.'
+      parameters:
+      - in: header
+        name: Pullonce-Deadline
+        schema:
+          type: string
+      - in: header
+        name: Pullonce-Deployment
+        schema:
+          type: string
+      requestBody:
+        content:
+          application/json:
+            schema:
+              additionalProperties: false
+              properties:
+                images:
+                  items:
+                    type: string
+                  type: array
+                outcome:
+                  $ref: '#/components/schemas/imageapi.Outcome'
+              type: object
+      responses:
+        '200':
+          content:
+            application/json:
+              schema:
+                $ref: '#/components/schemas/ImageResult'
+          description: Success
+        default:
+          $ref: '#/components/responses/Error'
+      security:
+      - adminToken: []
+      summary: Report the result of a deployment
   /v1/images/retag:
     post:
       parameters:
@@ -2926,6 +3004,10 @@ paths:
       parameters:
       - in: header
         name: Pullonce-Deadline
+        schema:
+          type: string
+      - in: header
+        name: Pullonce-Deployment
         schema:
           type: string
       requestBody:

@@ -14,7 +14,6 @@ import (
 	"github.com/pullonce/pullonce/internal/admin/adminapi"
 	"github.com/pullonce/pullonce/internal/admin/adminclient"
 	"github.com/pullonce/pullonce/internal/audit"
-	"github.com/pullonce/pullonce/node"
 	"github.com/pullonce/pullonce/test/images"
 	"github.com/pullonce/pullonce/test/testfarm"
 )
@@ -52,8 +51,8 @@ func wantEvents(t *testing.T, n *testfarm.Node, image *images.Image, want ...str
 
 func TestDeploymentsAreRecordedOnceOnEveryServer(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
-		withTLS := func(_ int, c *node.Config) { testfarm.WithRegistryTLS(c) }
-		d := &deployment{Farm: testfarm.Start(t, testfarm.Options{Servers: 3, Change: withTLS}), t: t}
+		f := testfarm.Start(t, testfarm.Options{Servers: 3, Change: testfarm.AllWithRegistryTLS})
+		d := &deployment{Farm: f, t: t}
 		n := d.Nodes[0]
 		testfarm.SetUser(t, d.Farm, n, "ci", "secret")
 		testfarm.SetPermissions(t, d.Farm, "rules: [{match: docker.io/team/*, who: ci, allow: deploy}]")

@@ -36,6 +36,9 @@ func WithRegistryTLS(c *node.Config) {
 	c.RegistryTLS.Mode = node.TLSFarm
 }
 
+// AllWithRegistryTLS is WithRegistryTLS for Options.Change.
+func AllWithRegistryTLS(_ int, c *node.Config) { WithRegistryTLS(c) }
+
 func RegistryOverTLS(n *Node) string { return n.Host.IP().String() + ":5443" }
 
 // ForgetAfter returns an Options.Change function that sets gossip.forget_after on every node.
