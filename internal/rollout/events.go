@@ -2,7 +2,6 @@ package rollout
 
 import (
 	"context"
-	"encoding/json"
 	"time"
 
 	"github.com/pullonce/pullonce/internal/audit"
@@ -25,14 +24,6 @@ func newEvent(ctx context.Context, kind rolloutpb.ChangeRequest_Kind) audit.Even
 		changeBlock:   audit.Block,
 		changeUnblock: audit.Unblock,
 	}[kind])
-}
-
-// decodeEvent returns the template in q. A server that predates events sends none, and identifies only deployers.
-func decodeEvent(ctx context.Context, q *rolloutpb.ChangeRequest) (e audit.Event) {
-	if json.Unmarshal(q.GetEvent(), &e) != nil {
-		return newEvent(audit.WithActor(ctx, audit.Actor{User: q.GetUser()}), q.GetKind())
-	}
-	return e
 }
 
 // recorded returns do with the event for image, which is number n of q.Images.

@@ -209,7 +209,9 @@ func (s *server) Change(ctx context.Context, q *rolloutpb.ChangeRequest) (*rollo
 	if err != nil {
 		return nil, err
 	}
-	c.Event = decodeEvent(ctx, q)
+	if c.Event.ID == "" { // the caller predates events, and identifies only deployers
+		c.Event = newEvent(audit.WithActor(ctx, audit.Actor{User: c.User}), c.Kind)
+	}
 	ctx = audit.WithActor(ctx, c.Event.Actor)
 	c.Node = callerID(ctx, c.Node)
 	removed, err := s.leader.apply(ctx, c)

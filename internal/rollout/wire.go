@@ -1,11 +1,13 @@
 package rollout
 
 import (
+	"encoding/json"
 	"errors"
 	"fmt"
 	"strings"
 	"time"
 
+	"github.com/pullonce/pullonce/internal/audit"
 	"github.com/pullonce/pullonce/internal/imageapi"
 	"github.com/pullonce/pullonce/internal/oci"
 	rolloutpb "github.com/pullonce/pullonce/proto/rollout"
@@ -92,12 +94,15 @@ func decodeChange(q *rolloutpb.ChangeRequest) (change, error) {
 	public, publicErr := parseAll(q.GetPublic(), oci.ParseImage)
 	rolledBack, rolledBackErr := parseAll(q.GetRolledBack(), oci.ParseImage)
 	block, blockErr := decodeBlock(q.GetBlock())
+	var event audit.Event
+	_ = json.Unmarshal(q.GetEvent(), &event) // a server that predates events sends none
 
 	return change{
 		Kind:       q.GetKind(),
 		Images:     images,
 		Node:       q.GetNode(),
 		User:       q.GetUser(),
+		Event:      event,
 		Duration:   time.Duration(q.GetDurationNs()),
 		IfPinned:   ifPinned,
 		Hosts:      decodeSelector(q.GetHosts()),

@@ -15,6 +15,7 @@ import (
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/known/emptypb"
 
+	"github.com/pullonce/pullonce/internal/audit"
 	"github.com/pullonce/pullonce/internal/imageapi"
 	"github.com/pullonce/pullonce/internal/oci"
 	rolloutpb "github.com/pullonce/pullonce/proto/rollout"
@@ -44,6 +45,7 @@ func TestChangeEncodingRoundTrip(t *testing.T) {
 		Images:     []oci.Image{stable, stable.At(v1)},
 		Node:       "a",
 		User:       "alice",
+		Event:      audit.Event{ID: "id", Action: audit.Pin, Actor: audit.Actor{User: "ci"}},
 		Duration:   time.Hour,
 		IfPinned:   []oci.Image{stable.At(v2)},
 		Hosts:      selector{"all", math.MaxUint64},

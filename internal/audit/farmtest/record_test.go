@@ -87,7 +87,8 @@ func (r *recorder) check(servers ...*testfarm.Node) {
 		}
 
 		if !slices.EqualFunc(got, r.want, func(got, want string) bool {
-			return regexp.MustCompile("^" + strings.ReplaceAll(regexp.QuoteMeta(want), `\*`, `[^|]*`) + "$").MatchString(got)
+			pattern := strings.ReplaceAll(regexp.QuoteMeta(want), `\*`, `[^|]*`)
+			return regexp.MustCompile("^" + pattern + "$").MatchString(got)
 		}) {
 			r.t.Fatalf("events on %s:\n%s\nwant:\n%s", n.Name(), strings.Join(got, "\n"), strings.Join(r.want, "\n"))
 		}

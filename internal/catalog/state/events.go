@@ -176,8 +176,8 @@ func queryEvents(v View, q *catalogpb.Query, res *catalogpb.QueryResult) (err er
 	return err
 }
 
-// Describe completes the event of a client's deletion with what only the leader knows: the digest of the deleted tag, or
-// the tags of the deleted manifest. It returns any other action unchanged.
+// Describe completes the event of a client's deletion with what only the leader knows: the digest of the deleted tag,
+// or the tags of the deleted manifest. It returns any other action unchanged.
 func (v View) Describe(action Action) Action {
 	r, ok := action.(recorded)
 	if !ok || !strings.HasPrefix(r.event.Key, classKeys(audit.Delete.Class())) {

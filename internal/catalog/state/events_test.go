@@ -27,7 +27,8 @@ func TestEventIsStoredOnlyWithItsChange(t *testing.T) {
 	s := newScript(t)
 	e := audit.New(t.Context(), audit.Unpin)
 	if r := s.record(WithEvent(Unpin{"web"}, e)); r.Err == nil || len(s.View().Events(audit.Filter{})) > 0 {
-		t.Fatalf("rejected command = %v, with events %v; want an error and none", r.Err, s.View().Events(audit.Filter{}))
+		t.Fatalf("rejected command = %v, with events %v; want an error and none",
+			r.Err, s.View().Events(audit.Filter{}))
 	}
 
 	for range 2 { // as after a retry
@@ -85,7 +86,8 @@ func TestCopyingAttachedEventsMakesReplicasEqual(t *testing.T) {
 	var want, got bytes.Buffer
 	_, _ = current.View().WriteTo(&want)
 	_, _ = old.View().WriteTo(&got)
-	if left := slices.Collect(current.View().AttachedEvents()); len(left) > 0 || !bytes.Equal(got.Bytes(), want.Bytes()) {
+	left := slices.Collect(current.View().AttachedEvents())
+	if len(left) > 0 || !bytes.Equal(got.Bytes(), want.Bytes()) {
 		t.Errorf("%d events remain to be copied, or the snapshots differ", len(left))
 	}
 }
