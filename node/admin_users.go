@@ -1,12 +1,15 @@
 package node
 
 import (
+	"bytes"
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"maps"
 	"slices"
 	"strings"
+	"time"
 
 	"github.com/pullonce/pullonce/internal/admin/adminapi"
 	"github.com/pullonce/pullonce/internal/auth/access"
@@ -23,6 +26,34 @@ func (o adminBackend) Users(ctx context.Context) ([]string, error) {
 	return names, o.adminError(err)
 }
 
+// Accounts describes the farm's users, sorted by name.
+func (o adminBackend) Accounts(ctx context.Context) (accounts []adminapi.Account, _ error) {
+	all, err := o.n.authority.Usage(ctx)
+	for _, u := range all {
+		account := adminapi.Account{Name: u.Name, Expires: u.Expires, LastUsed: u.LastUsed, OldPasswordUntil: u.OldUntil}
+		for _, id := range slices.Sorted(maps.Keys(u.OldUses)) {
+			m, _ := o.n.directory.Lookup(id)
+			use := adminapi.PasswordUse{Node: id, Host: cmp.Or(m.Name, id), Time: u.OldUses[id]}
+			account.OldPasswordUses = append(account.OldPasswordUses, use)
+		}
+		slices.SortStableFunc(account.OldPasswordUses, func(a, b adminapi.PasswordUse) int { return b.Time.Compare(a.Time) })
+		accounts = append(accounts, account)
+	}
+	return accounts, o.adminError(err)
+}
+
+// expiringAccounts returns how many accounts in v are in use and about to expire.
+func expiringAccounts(v catalog.View) int {
+	count, _ := access.Expiring(func(prefix string) (map[string][]byte, error) { // user ls reports an invalid account
+		values := map[string][]byte{}
+		for s := range v.Settings(prefix, "") {
+			values[s.Key] = s.Value
+		}
+		return values, nil
+	})
+	return count
+}
+
 // UsersThrough returns the sorted names of users who logged in through the given node in the last 30 days.
 func (o adminBackend) UsersThrough(ctx context.Context, node string) ([]string, error) {
 	users, err := o.n.authority.UsersThrough(ctx, node)
@@ -31,7 +62,7 @@ func (o adminBackend) UsersThrough(ctx context.Context, node string) ([]string, 
 
 // SetUsers adds or updates users from user:hash lines. If the farm has no permissions document, it stores the default
 // one, which enables access control. If a line is malformed, it returns adminapi.ErrInvalid and changes nothing.
-func (o adminBackend) SetUsers(ctx context.Context, htpasswd []byte) error {
+func (o adminBackend) SetUsers(ctx context.Context, htpasswd []byte, opts adminapi.UserOptions) error {
 	users, err := access.ParseHtpasswd(htpasswd)
 	if err != nil {
 		return fmt.Errorf("%w: %w", adminapi.ErrInvalid, err)
@@ -47,7 +78,13 @@ func (o adminBackend) SetUsers(ctx context.Context, htpasswd []byte) error {
 	}
 
 	for _, name := range slices.Sorted(maps.Keys(users)) {
-		err := o.apply(ctx, catalog.SetSetting{Key: access.UserKeys + name, Value: []byte(users[name])})
+		err := o.updateAccount(ctx, name, func(account *access.Account) error {
+			*account = account.WithPassword(users[name], opts.KeepOld, time.Now())
+			if opts.Expires > 0 {
+				account.Expires = expiryAfter(opts.Expires)
+			}
+			return nil
+		})
 		if err != nil {
 			return fmt.Errorf("user %s: %w", name, err)
 		}
@@ -56,7 +93,61 @@ func (o adminBackend) SetUsers(ctx context.Context, htpasswd []byte) error {
 	return nil
 }
 
-// RemoveUser removes a user. It returns adminapi.ErrUnknownID if the user does not exist.
+// SetUserExpiry makes an account expire after the given time, or never if that is 0. It returns adminapi.ErrUnknownID
+// if the user does not exist.
+func (o adminBackend) SetUserExpiry(ctx context.Context, name string, after time.Duration) error {
+	return o.updateAccount(ctx, name, func(account *access.Account) error {
+		if account.Hash == "" {
+			return fmt.Errorf("user %s: %w", name, adminapi.ErrUnknownID)
+		}
+		account.Expires = expiryAfter(after)
+		return nil
+	})
+}
+
+// expiryAfter returns the time after d, or the zero time if d is 0.
+func expiryAfter(d time.Duration) time.Time {
+	if d == 0 {
+		return time.Time{}
+	}
+	return time.Now().Add(d).UTC()
+}
+
+// updateAccount changes a user's account, which is zero if the user does not exist.
+func (o adminBackend) updateAccount(ctx context.Context, name string, change func(*access.Account) error) error {
+	return o.updateSetting(ctx, access.UserKeys+name, func(value []byte) ([]byte, error) {
+		account, err := access.ParseAccount(value)
+		if err == nil {
+			err = change(&account)
+		}
+		if err != nil {
+			return nil, err
+		}
+		return account.Encode()
+	})
+}
+
+// updateSetting replaces a setting with the result of change. It starts over if another write intervenes.
+func (o adminBackend) updateSetting(ctx context.Context, key string, change func([]byte) ([]byte, error)) error {
+	for {
+		value, index, err := o.n.catalog.SettingAt(ctx, key, false)
+		if err != nil {
+			return o.adminError(err)
+		}
+		next, err := change(value)
+		if err != nil || bytes.Equal(next, value) {
+			return err
+		}
+
+		err = o.apply(ctx, catalog.SwapSetting{Key: key, Value: next, IfIndex: index})
+		if !errors.Is(err, catalog.ErrChanged) {
+			return err
+		}
+	}
+}
+
+// RemoveUser removes a user, also from the access rules, so that a new account with the same name inherits nothing. It
+// returns adminapi.ErrUnknownID if the user does not exist.
 func (o adminBackend) RemoveUser(ctx context.Context, name string) error {
 	hash, err := o.n.catalog.Setting(ctx, access.UserKeys+name, false)
 	if err != nil {
@@ -64,6 +155,17 @@ func (o adminBackend) RemoveUser(ctx context.Context, name string) error {
 	}
 	if len(hash) == 0 {
 		return fmt.Errorf("user %s: %w", name, adminapi.ErrUnknownID)
+	}
+
+	err = o.updateSetting(ctx, access.PermissionsKey, func(document []byte) ([]byte, error) {
+		document, err := access.WithoutUser(document, name)
+		if err != nil {
+			return nil, fmt.Errorf("%w: %w", adminapi.ErrRefused, err)
+		}
+		return document, nil
+	})
+	if err != nil {
+		return err
 	}
 	return o.apply(ctx, catalog.SetSetting{Key: access.UserKeys + name})
 }

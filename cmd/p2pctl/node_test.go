@@ -239,13 +239,22 @@ func (n fileNode) Users(context.Context) (names []string, err error) {
 	return names, err
 }
 
+func (n fileNode) Accounts(context.Context) (accounts []adminapi.Account, err error) {
+	err = n.read("accounts.json", &accounts)
+	return accounts, err
+}
+
+func (n fileNode) SetUserExpiry(_ context.Context, name string, after time.Duration) error {
+	return n.change("expire %s %v", name, after)
+}
+
 func (n fileNode) UsersThrough(_ context.Context, node string) (names []string, err error) {
 	err = n.read("users-"+node+".json", &names)
 	return names, err
 }
 
 // SetUsers records each user's name and the first seven characters of the password hash.
-func (n fileNode) SetUsers(_ context.Context, htpasswd []byte) error {
+func (n fileNode) SetUsers(_ context.Context, htpasswd []byte, _ adminapi.UserOptions) error {
 	var set strings.Builder
 	for line := range strings.Lines(string(htpasswd)) {
 		name, hash, ok := strings.Cut(strings.TrimSpace(line), ":")

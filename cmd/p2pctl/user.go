@@ -10,6 +10,7 @@ import (
 	"os"
 	"slices"
 	"strings"
+	"time"
 
 	"github.com/spf13/cobra"
 	"golang.org/x/crypto/bcrypt"
@@ -30,36 +31,47 @@ accepted only if the farm consists of a single node or if hosted.anonymous_write
 Users and permissions apply to the whole farm.
 
 Run these commands on a server.`,
-		newUserAdd(a), newUserPasswd(a), newUserRemove(a), newUserList(a), newUserImport(a), newUserPermissions(a))
+		newUserAdd(a), newUserPasswd(a), newUserExpire(a), newUserRemove(a), newUserList(a), newUserImport(a),
+		newUserPermissions(a))
 }
 
 const passwordHelp = `The command prompts for the password. If stdin is not a terminal, the command reads the
 password from the first line of stdin. Only a hash of the password is sent to the node.`
 
 func newUserAdd(a *app) *cobra.Command {
-	return &cobra.Command{
+	var opts adminapi.UserOptions
+	cmd := &cobra.Command{
 		Use:   "add NAME",
 		Short: "Add a user",
 		Long:  "p2pctl user add adds a user.\n\n" + passwordHelp,
 		Args:  cobra.ExactArgs(1),
-		RunE:  a.command(func(ctx context.Context, args []string) error { return a.setPassword(ctx, args[0], true) }),
+		RunE: a.command(func(ctx context.Context, args []string) error {
+			return a.setPassword(ctx, args[0], true, opts)
+		}),
 	}
+	cmd.Flags().Var((*lifetime)(&opts.Expires), "expires", "let the account expire after this time, such as 168h")
+	return cmd
 }
 
 func newUserPasswd(a *app) *cobra.Command {
-	return &cobra.Command{
+	var opts adminapi.UserOptions
+	cmd := &cobra.Command{
 		Use:   "passwd NAME",
 		Short: "Change a user's password",
-		Long: "p2pctl user passwd changes a user's password. Agents may accept the old password for pulls for\n" +
-			"up to two more minutes.\n\n" + passwordHelp,
+		Long: "p2pctl user passwd changes a user's password. Without --keep-old, the old password ends\n" +
+			"immediately, although agents may accept it for pulls for up to two more minutes.\n\n" + passwordHelp,
 		Args: cobra.ExactArgs(1),
-		RunE: a.command(func(ctx context.Context, args []string) error { return a.setPassword(ctx, args[0], false) }),
+		RunE: a.command(func(ctx context.Context, args []string) error {
+			return a.setPassword(ctx, args[0], false, opts)
+		}),
 	}
+	cmd.Flags().Var((*lifetime)(&opts.KeepOld), "keep-old", "also accept the old password for this time, such as 24h")
+	return cmd
 }
 
 // setPassword prompts for a user's password, stores its hash, and prints the list of users. If isNew is set, it creates
 // the user and fails if the user already exists. Otherwise, the user must exist.
-func (a *app) setPassword(ctx context.Context, name string, isNew bool) error {
+func (a *app) setPassword(ctx context.Context, name string, isNew bool, opts adminapi.UserOptions) error {
 	list, err := a.client.Users(ctx, a.queryTimeout())
 	if err != nil {
 		return err
@@ -85,21 +97,26 @@ func (a *app) setPassword(ctx context.Context, name string, isNew bool) error {
 		return fmt.Errorf("password: %w", err)
 	}
 
-	return a.setUsers(ctx, []byte(name+":"+string(hash)+"\n"))
+	return a.setUsers(ctx, []byte(name+":"+string(hash)+"\n"), opts)
 }
 
 // setUsers stores the users in htpasswd and prints the list of users. It tells the operator if this has turned on
-// access control.
-func (a *app) setUsers(ctx context.Context, htpasswd []byte) error {
+// access control, or if existing rules apply to a new user.
+func (a *app) setUsers(ctx context.Context, htpasswd []byte, opts adminapi.UserOptions) error {
 	before, err := a.client.Permissions(ctx, a.queryTimeout())
 	if err != nil {
 		return err
 	}
 
-	list, err := a.client.SetUsers(ctx, htpasswd)
+	list, err := a.client.SetUsersWith(ctx, htpasswd, opts)
 	if err == nil && before.Permissions == "" {
 		a.inform("from now on, pulls and pushes of hosted images need a login, and every user can overwrite " +
 			"and delete every image; to change this, see p2pctl user permissions --help")
+	}
+	for _, name := range before.UnknownUsers {
+		if slices.Contains(list.Users, name) {
+			a.inform("the existing rules already grant permissions to %s; see p2pctl user permissions", name)
+		}
 	}
 	return a.printUsers(list, err)
 }
@@ -143,7 +160,8 @@ func newUserRemove(a *app) *cobra.Command {
 		Short: "Remove a user",
 		Args:  cobra.ExactArgs(1),
 		Long: `p2pctl user rm removes a user. The user loses write access immediately, but nodes may accept
-the credentials for pulls for up to two more minutes.
+the credentials for pulls for up to two more minutes. The command also removes the name from
+the access rules, so that a new account with that name inherits no permissions.
 
 Removing the last user does not turn off access control. To do so, run
 p2pctl user permissions --remove.`,
@@ -159,9 +177,12 @@ func newUserList(a *app) *cobra.Command {
 		Use:   "ls",
 		Short: "List all users",
 		Args:  cobra.NoArgs,
-		Long: `p2pctl user ls lists all users. With --node, it lists only those who have logged in through
-that node in the last 30 days. An attacker who has compromised that host may know their
-passwords. Users who log in through an external token service are not listed.`,
+		Long: `p2pctl user ls lists all users, with their expiry and the day of their last login. While an old
+password is valid, it also shows the hosts through which that password has been used.
+
+With --node, it lists only the names of those who have logged in through that node in the last
+30 days. An attacker who has compromised that host may know their passwords. Users who log in
+through an external token service are not listed.`,
 		RunE: a.command(func(ctx context.Context, _ []string) error { return a.printUsers(a.listUsers(ctx, node)) }),
 	}
 
@@ -206,7 +227,7 @@ passwords of existing users, and keeps users who are not in the file.`,
 			if err != nil {
 				return err
 			}
-			return a.setUsers(ctx, lines)
+			return a.setUsers(ctx, lines, adminapi.UserOptions{})
 		}),
 	}
 }
@@ -268,6 +289,9 @@ func (a *app) userPermissions(ctx context.Context, args []string, remove bool) e
 		return err
 	}
 
+	for _, name := range permissions.UnknownUsers {
+		a.inform("warning: the rules name %s, who has no account; check the spelling, or run p2pctl user add", name)
+	}
 	if permissions.Permissions == "" {
 		return a.print(permissions,
 			"# no access control: any client can pull, and hosted.anonymous_writes decides who may push\n")
@@ -287,6 +311,10 @@ func (a *app) printUsers(list adminapi.UserList, err error) error {
 	if err != nil {
 		return err
 	}
+	if len(list.Accounts) > 0 {
+		return a.print(list, accountTable(list.Accounts, time.Now()))
+	}
+
 	var out strings.Builder
 	for _, name := range list.Users {
 		out.WriteString(printable(name) + "\n")

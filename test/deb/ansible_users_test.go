@@ -72,7 +72,7 @@ func TestAnsibleManagesUsers(t *testing.T) {
 			h.run(`echo 'rules: [{match: "*", who: anonymous, allow: read}]' | p2pctl user permissions -`)
 			play(t, second, "", true)
 
-			if got, want := h.run("p2pctl user ls"), "ci\nunlisted\n"; got != want {
+			if got, want := h.run("p2pctl user ls | awk 'NR > 1 {print $1}'"), "ci\nunlisted\n"; got != want {
 				t.Errorf("users = %q; want %q", got, want)
 			}
 			h.run("! " + login(first))

@@ -235,7 +235,7 @@ type NodeTrust struct {
 	Waiting       string       `json:"waiting,omitempty"`
 	Revoked       List[string] `json:"revoked"`        // ids of revoked nodes, sorted
 	RevokedTokens List[string] `json:"revoked_tokens"` // IDs of revoked agent tokens, sorted
-	// CanRotate is true if the node's release accepts successor tokens.
+	// CanRotate is true if the node's release accepts successor tokens. Such a release also lets accounts expire.
 	CanRotate bool `json:"can_rotate,omitempty"`
 	// Rotation is set while the node also accepts the CA that preceded CA.
 	Rotation *NodeRotation `json:"rotation,omitempty"`
@@ -269,6 +269,8 @@ type Hosted struct {
 	// AnonymouslyWritable reports whether the farm has hosted content but no users, so that any client can modify the
 	// content.
 	AnonymouslyWritable bool `json:"anonymously_writable"`
+	// ExpiringAccounts is the number of accounts that are in use and expire within three days. Only servers report it.
+	ExpiringAccounts int `json:"expiring_accounts,omitempty"`
 	// NoSpace reports whether this server rejects pushes because its free disk space would be below hosted.min_free
 	// even with an empty cache.
 	NoSpace bool `json:"no_space,omitempty"`

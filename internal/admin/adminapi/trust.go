@@ -76,10 +76,39 @@ type Revocation struct {
 type UserList struct {
 	Document
 	Users List[string] `json:"users"` // sorted
+	// Accounts describes the same users. It is present only in the response to a request for all users.
+	Accounts []Account `json:"accounts,omitempty"`
+}
+
+// An Account describes a user's expiry and use.
+type Account struct {
+	Name    string    `json:"name"`
+	Expires time.Time `json:"expires,omitzero"`
+	// LastUsed is the day of the last login in UTC, such as "2026-01-31". It is absent after 30 days without a login.
+	LastUsed string `json:"last_used,omitempty"`
+	// OldPasswordUntil is present while the previous password is still valid.
+	OldPasswordUntil time.Time `json:"old_password_until,omitzero"`
+	// OldPasswordUses lists the hosts that have received the previous password since the change, most recent first.
+	OldPasswordUses []PasswordUse `json:"old_password_uses,omitempty"`
+}
+
+// A PasswordUse is the last login with a password through one host.
+type PasswordUse struct {
+	Node string    `json:"node"` // node ID
+	Host string    `json:"host"` // the host's name, or the node ID if the host has left
+	Time time.Time `json:"time"` // up to 12 minutes before the last use
+}
+
+// UserOptions modify a change of passwords. A zero field has no effect.
+type UserOptions struct {
+	Expires time.Duration // time until the accounts expire
+	KeepOld time.Duration // time for which the current passwords remain valid
 }
 
 // Permissions holds the access policy for hosted repositories.
 type Permissions struct {
 	Document
 	Permissions string `json:"permissions"` // YAML; "" when the farm has no access control
+	// UnknownUsers lists the names in the rules that have no account.
+	UnknownUsers []string `json:"unknown_users,omitempty"`
 }

@@ -91,9 +91,7 @@ func (c *Client) FarmCA(ctx context.Context, timeout time.Duration) (adminapi.Fa
 func (c *Client) CreateToken(ctx context.Context, server bool, expires time.Duration) (adminapi.NewToken, error) {
 	query := url.Values{}
 	setFlag(query, "server", server)
-	if expires != 0 {
-		query.Set("expires", expires.String())
-	}
+	setDuration(query, "expires", expires)
 	return post[adminapi.NewToken](ctx, c, "/v1/trust/tokens?"+query.Encode(), nil, 0)
 }
 
@@ -136,7 +134,24 @@ func (c *Client) UsersThrough(ctx context.Context, node string, timeout time.Dur
 // SetUsers adds users or changes their passwords, and returns all users. htpasswd contains one "user:hash" line per
 // user, where hash is a bcrypt hash.
 func (c *Client) SetUsers(ctx context.Context, htpasswd []byte) (adminapi.UserList, error) {
-	return post[adminapi.UserList](ctx, c, "/v1/users", bytes.NewReader(htpasswd), int64(len(htpasswd)))
+	return c.SetUsersWith(ctx, htpasswd, adminapi.UserOptions{})
+}
+
+// SetUsersWith is like SetUsers, but with options.
+func (c *Client) SetUsersWith(
+	ctx context.Context, htpasswd []byte, opts adminapi.UserOptions,
+) (adminapi.UserList, error) {
+	query := url.Values{}
+	setDuration(query, "expires", opts.Expires)
+	setDuration(query, "keep_old", opts.KeepOld)
+	return post[adminapi.UserList](ctx, c, "/v1/users?"+query.Encode(), bytes.NewReader(htpasswd), int64(len(htpasswd)))
+}
+
+// SetUserExpiry makes an account expire after the given time, or never if that is 0. It returns all users.
+func (c *Client) SetUserExpiry(ctx context.Context, name string, after time.Duration) (adminapi.UserList, error) {
+	query := url.Values{"id": {name}}
+	setDuration(query, "expires", after)
+	return post[adminapi.UserList](ctx, c, "/v1/users/expiry?"+query.Encode(), nil, 0)
 }
 
 // RemoveUser removes a user and returns the remaining users.
@@ -159,6 +174,13 @@ func (c *Client) SetPermissions(ctx context.Context, document []byte) (adminapi.
 func setFlag(query url.Values, name string, enabled bool) {
 	if enabled {
 		query.Set(name, "true")
+	}
+}
+
+// setDuration is like setFlag, for a duration that is unused if it is 0.
+func setDuration(query url.Values, name string, d time.Duration) {
+	if d != 0 {
+		query.Set(name, d.String())
 	}
 }
 

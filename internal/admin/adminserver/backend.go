@@ -3,6 +3,7 @@ package adminserver
 import (
 	"context"
 	"io"
+	"time"
 
 	"github.com/pullonce/pullonce/internal/admin/adminapi"
 	"github.com/pullonce/pullonce/internal/farm/member"
@@ -75,12 +76,18 @@ type Catalog interface {
 type Users interface {
 	// Users returns the names of all users, sorted.
 	Users(ctx context.Context) ([]string, error)
+	// Accounts describes all users, sorted by name.
+	Accounts(ctx context.Context) ([]adminapi.Account, error)
 	// UsersThrough returns the names of the users who have logged in through a node in the last 30 days, sorted.
 	UsersThrough(ctx context.Context, node string) ([]string, error)
 	// SetUsers adds users, or changes their passwords. htpasswd has one line of user:hash per user, as written by
 	// `htpasswd -B`. For invalid input it returns ErrInvalid and changes nothing.
-	SetUsers(ctx context.Context, htpasswd []byte) error
-	// RemoveUser removes a user. It fails with ErrUnknownID when there is no such user.
+	SetUsers(ctx context.Context, htpasswd []byte, opts adminapi.UserOptions) error
+	// SetUserExpiry makes an account expire after the given time, or never if that is 0. It fails with ErrUnknownID when
+	// there is no such user.
+	SetUserExpiry(ctx context.Context, name string, after time.Duration) error
+	// RemoveUser removes a user, also from the access policy. It fails with ErrUnknownID when there is no such
+	// user.
 	RemoveUser(ctx context.Context, name string) error
 	// Permissions returns the access policy, or nil if access control is disabled.
 	Permissions(ctx context.Context) ([]byte, error)

@@ -24,7 +24,8 @@ type testMember struct {
 	delay    time.Duration // response time; use the hangs constant for a member that never responds
 	err      error         // error that StatusOf returns for this member
 	gathered bool          // whether GatherStatus returns this member's status
-	peer     string        // peer address
+	isServer bool
+	peer     string // peer address
 	node     adminapi.NodeStatus
 }
 
@@ -75,7 +76,9 @@ func (f *testFarm) Members() []member.Member {
 	var list []member.Member
 	for _, m := range f.members {
 		list = append(list,
-			member.Member{ID: m.id, State: m.state, Zone: m.node.Zone, Version: m.node.Version, PeerAddr: m.peer})
+			member.Member{
+				ID: m.id, State: m.state, Zone: m.node.Zone, Version: m.node.Version, PeerAddr: m.peer, Server: m.isServer,
+			})
 	}
 	return list
 }

@@ -50,7 +50,9 @@ var descriptions = map[string]string{
 		"explains why the drain has not finished. If the drain fails, the failed field contains the reason.",
 
 	"POST /v1/users": "The body contains one line for each user, in the format of htpasswd -B. A line for an " +
-		"existing user changes the password.",
+		"existing user changes the password. With keep_old, the previous password stays valid for that time.",
+
+	"POST /v1/users/expiry": "Without the expires parameter, the account never expires.",
 
 	"POST /v1/users/permissions": "The body contains all rules, in the format that docs/hosted.md describes. " +
 		"An empty body disables access control.",

@@ -58,9 +58,15 @@ func (h *Handler) checkCanRotate(ctx context.Context) error {
 			"complete it with p2pctl token finish, or give all hosts their previous tokens", adminapi.ErrRefused)
 	}
 
+	return h.checkUpgraded(ctx, s.Members, "rotate tokens")
+}
+
+// checkUpgraded returns an error unless all of the given members can rotate tokens. The message says that the others
+// cannot perform the given action, which must be one that the same release introduced.
+func (h *Handler) checkUpgraded(ctx context.Context, members []adminapi.MemberStatus, action string) error {
 	expectsChurn := h.node.MissingHosts(ctx).ChurnExpected
 	var outdated, unreachable []member.Member
-	for _, m := range s.Members {
+	for _, m := range members {
 		switch {
 		case m.State == member.Gone && expectsChurn:
 		case m.Node == nil:
@@ -71,8 +77,8 @@ func (h *Handler) checkCanRotate(ctx context.Context) error {
 	}
 
 	if len(outdated) > 0 {
-		return fmt.Errorf("%w: upgrade these hosts first, because their release cannot rotate tokens: %s",
-			adminapi.ErrRefused, strings.Join(labels(outdated), ", "))
+		return fmt.Errorf("%w: upgrade these hosts first, because their release cannot %s: %s",
+			adminapi.ErrRefused, action, strings.Join(labels(outdated), ", "))
 	}
 	if len(unreachable) > 0 {
 		return fmt.Errorf("%w: cannot check the release of unreachable hosts; try again when they are running, "+

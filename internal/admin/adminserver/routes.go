@@ -52,9 +52,10 @@ func (h *Handler) routes() map[string]endpoint {
 		"POST /v1/nodes/remove": h.change(h.changes, h.removeNode).withParams("id"),
 
 		// Only operators may read usernames, because knowing them makes password guessing easier.
-		"GET /v1/users":              {operatorOnly: true, serve: read(h.users).serve},
+		"GET /v1/users":              {operatorOnly: true, serve: read(h.accounts).serve},
 		"GET /v1/users/permissions":  {operatorOnly: true, serve: read(h.permissions).serve},
-		"POST /v1/users":             h.change(h.changes, h.setUsers).withBody(),
+		"POST /v1/users":             h.change(h.changes, h.setUsers).withBody().withParams("expires", "keep_old"),
+		"POST /v1/users/expiry":      h.change(h.changes, h.setUserExpiry).withParams("id", "expires"),
 		"POST /v1/users/remove":      h.change(h.changes, h.removeUser).withParams("id"),
 		"POST /v1/users/permissions": h.change(h.changes, h.setPermissions).withBody(),
 

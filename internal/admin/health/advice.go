@@ -75,6 +75,7 @@ var warningKinds = [...]warningKind{
 	{adminapi.WarnPin, "pin the tag again without --ttl, or check that the upstream tag points to the right digest"},
 	{adminapi.WarnTrust, "see `p2pctl node ls`"},
 	{adminapi.WarnRotation, "give each host its new token, and then run `p2pctl token finish` on a server"},
+	{adminapi.WarnExpiry, "run `p2pctl user ls` on a server, and extend an account with `p2pctl user expire`"},
 	{adminapi.WarnAccess, "add a user with `p2pctl user add NAME`; pulls and pushes will then require a login"},
 	{adminapi.WarnPlacement, "set servers.nodeSelector in the chart's values"},
 	{adminapi.WarnRing, "check that the gossip.listen port is open for UDP and TCP"},

@@ -40,7 +40,22 @@ func (s *assessment) checkHosted() {
 		s.notify(adminapi.WarnAccess, "",
 			"the farm has no users, so every client on every host can replace or delete hosted images")
 	}
+	s.checkExpiringAccounts()
 	s.checkHostedSettings()
+}
+
+// checkExpiringAccounts adds a notice if accounts are about to expire. It omits their names, because any local user can
+// read the status.
+func (s *assessment) checkExpiringAccounts() {
+	count := 0
+	for n := range s.statuses() {
+		if n.Hosted != nil && n.Trust.Server {
+			count = max(count, n.Hosted.ExpiringAccounts)
+		}
+	}
+	if count > 0 {
+		s.notify(adminapi.WarnExpiry, "", adminapi.Plural(count, "account")+" in use will expire within three days")
+	}
 }
 
 // checkHostedSettings warns when members have different values for hosted.copies or hosted.prefix.

@@ -12,7 +12,6 @@ import (
 	"sync/atomic"
 	"time"
 
-	"golang.org/x/crypto/bcrypt"
 	"golang.org/x/time/rate"
 
 	"github.com/pullonce/pullonce/internal/auth"
@@ -27,8 +26,7 @@ const (
 	// PermissionsKey is the key of the catalog setting that holds the farm's access rules. Without that setting the
 	// farm has no access control.
 	PermissionsKey = Keys + "rights"
-	// UserKeys is the key prefix of the settings that hold password hashes. A user's key is UserKeys plus the user
-	// name.
+	// UserKeys is the key prefix of the settings that hold Accounts. A user's key is UserKeys plus the user name.
 	UserKeys = Keys + "user/"
 )
 
@@ -45,6 +43,9 @@ const (
 
 // errInvalidCredentials reports a wrong user name or password, without revealing which one was wrong.
 var errInvalidCredentials = errors.New("wrong user or password")
+
+// errExpired reports a correct password that is no longer valid.
+var errExpired = errors.New("the account has expired")
 
 // ErrUnconfirmed reports that no reachable server has the setting, and that there is no leader to confirm its absence.
 var ErrUnconfirmed = errors.New("no reachable server has the requested catalog setting")
@@ -75,7 +76,7 @@ type Authority struct {
 	secret      *auth.Secret
 	logins      *lru.Cache[auth.Key, successfulLogin]
 	verified    *lru.Cache[memberCredential, successfulLogin] // verified logins, exempt from the member's rate limit
-	rejected    *lru.Cache[memberCredential, []byte]          // wrong passwords, with the hash that they did not match
+	rejected    *lru.Cache[memberCredential, []byte]          // wrong passwords, with the account that rejected them
 	members     *lru.Cache[string, *memberLimit]              // by node ID
 	checks      chan struct{}                                 // semaphore: one slot for each password being hashed
 	sample      atomic.Pointer[[]byte]                        // substitute hash for unknown users; see hashFor
@@ -87,9 +88,9 @@ type Authority struct {
 	oldAt string   // date of the scan that filled old
 }
 
-// A successfulLogin is a cache entry for a verified credential. It is valid only while hash is still the user's
-// password hash.
-type successfulLogin struct{ hash []byte }
+// A successfulLogin is a cache entry for a verified credential. It is valid only while the user's account still
+// has the hash.
+type successfulLogin struct{ hash string }
 
 type memberCredential struct {
 	node       string
@@ -170,14 +171,18 @@ func (a *Authority) Grant(ctx context.Context, node string, creds auth.Credentia
 		at, _ := ctx.Value(confirmKey{}).(time.Time)
 		g.Token, err = r.tokens.check(creds, a.prefix, cmp.Or(at, time.Now()))
 	} else if creds != "" {
-		g.User, err = a.login(ctx, node, creds)
+		var end time.Time
+		if g.User, end, err = a.login(ctx, node, creds); !end.IsZero() {
+			g.ValidFor = max(time.Nanosecond, time.Until(end))
+		}
 	}
 
 	if many, ok := errors.AsType[*auth.TooManyLoginsError](err); ok {
 		g.RetryAfter = many.RetryAfter
 		return g, nil
 	}
-	if errors.Is(err, errInvalidCredentials) || errors.Is(err, errInvalidToken) {
+	g.Expired = errors.Is(err, errExpired)
+	if g.Expired || errors.Is(err, errInvalidCredentials) || errors.Is(err, errInvalidToken) {
 		g.Wrong = true
 		return g, nil
 	}
@@ -215,97 +220,4 @@ func (a *Authority) currentPermissions(ctx context.Context) (*permissions, error
 
 	a.permissions.Store(r)
 	return r, nil
-}
-
-// login verifies a Basic credential and returns the user name. It records that the user logged in through the given
-// node. A successful login is cached for loginTTL or until the password changes.
-//
-// login returns errInvalidCredentials or a TooManyLoginsError if it rejects the credential. Any other error means that
-// the check failed to complete.
-func (a *Authority) login(ctx context.Context, node string, c auth.Credential) (user string, err error) {
-	user, password, ok := c.Basic()
-	if !ok || checkUserName(user) != nil {
-		return "", errInvalidCredentials
-	}
-
-	hash, err := a.settings.Setting(ctx, UserKeys+user, mayBeStale(ctx))
-	if err != nil {
-		return "", err
-	}
-
-	// Skip the rate limit only if this member has already submitted this credential successfully. If every cached
-	// credential skipped it, a rate-limited member could keep guessing passwords, because a correct guess would still
-	// succeed.
-	own := memberCredential{node, a.secret.KeyOf(c)}
-	if known, ok := a.verified.Get(own); ok && bytes.Equal(known.hash, hash) {
-		a.recordLogin(ctx, node, user)
-		return user, nil
-	}
-
-	// A repeated wrong password is not a new guess, so it must not use up the limit that the right password needs.
-	if compared, ok := a.rejected.Get(own); ok && bytes.Equal(compared, hash) {
-		return "", errInvalidCredentials
-	}
-
-	limit := a.limitOf(node)
-	if !limit.rate.Allow() {
-		if a.limitLog.Allow() {
-			a.log.LogAttrs(ctx, slog.LevelWarn, "rate-limiting login attempts from a farm member",
-				slog.String("member", node))
-		}
-		return "", &auth.TooManyLoginsError{RetryAfter: time.Second}
-	}
-
-	if known, ok := a.logins.Get(own.credential); !ok || !bytes.Equal(known.hash, hash) {
-		matches, err := a.compare(ctx, limit, a.hashFor(hash), password)
-		if err != nil {
-			return "", err
-		}
-		if !matches || len(hash) == 0 {
-			a.rejected.Set(own, hash)
-			return "", errInvalidCredentials
-		}
-		a.logins.Set(own.credential, successfulLogin{hash})
-	}
-
-	a.verified.Set(own, successfulLogin{hash})
-	a.recordLogin(ctx, node, user)
-	return user, nil
-}
-
-// compare reports whether password matches hash. Concurrent comparisons are limited, and each member may run only one
-// at a time, so that it cannot starve other members.
-func (a *Authority) compare(ctx context.Context, limit *memberLimit, hash []byte, password string) (bool, error) {
-	for _, slots := range []chan struct{}{limit.busy, a.checks} {
-		select {
-		case slots <- struct{}{}:
-			defer func() { <-slots }()
-		case <-ctx.Done():
-			return false, ctx.Err()
-		}
-	}
-	return bcrypt.CompareHashAndPassword(hash, []byte(password)) == nil, nil
-}
-
-// hashFor returns the hash to compare a password against. If hash is empty because the user is unknown, it returns the
-// hash of the last real user it saw. The comparison then takes the usual time, so timing does not reveal which users
-// exist.
-func (a *Authority) hashFor(hash []byte) []byte {
-	if len(hash) == 0 {
-		return *a.sample.Load()
-	}
-	a.sample.Store(&hash)
-	return hash
-}
-
-// limitOf returns the member's rate limiter, creating it if necessary. Each call postpones the limiter's expiry.
-func (a *Authority) limitOf(node string) *memberLimit {
-	var found *memberLimit
-	a.members.Update(node, func(old *memberLimit, ok bool) *memberLimit {
-		if found = old; !ok {
-			found = &memberLimit{rate.NewLimiter(checkRate, checkBurst), make(chan struct{}, 1)}
-		}
-		return found
-	})
-	return found
 }

@@ -35,6 +35,8 @@ func (p *Policy) Deployer(ctx context.Context, c auth.Caller, confirm bool) (Dep
 	switch {
 	case err != nil:
 		return Deployer{}, err
+	case g.Expired:
+		return Deployer{}, &auth.UnauthorizedError{Message: errExpired.Error()}
 	case g.User == "":
 		return Deployer{}, &auth.UnauthorizedError{Message: "wrong user or password"}
 	case len(g.Deploy) == 0:

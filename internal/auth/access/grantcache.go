@@ -217,10 +217,11 @@ func (l *grantCache) check(
 		}
 	}
 
+	sent := time.Now()
 	g, isLocal, err := l.fetch(ctx, creds)
 	now := time.Now()
 	switch {
-	case err != nil && isKnown && ctx.Err() == nil:
+	case err != nil && isKnown && now.Before(known.until) && ctx.Err() == nil:
 		last := *known.grant
 		last.unconfirmed = err
 		l.remember(credential, cachedGrant{&last, now.Add(grantRetry), known.until})
@@ -253,6 +254,9 @@ func (l *grantCache) check(
 	}
 	if g.Token != nil && g.Token.Until.Before(cached.until) {
 		cached.until = g.Token.Until
+	}
+	if g.ValidFor > 0 && g.ValidFor < grantStale {
+		cached.until = sent.Add(g.ValidFor)
 	}
 	l.remember(credential, cached)
 

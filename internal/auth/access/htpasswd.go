@@ -5,6 +5,7 @@ import (
 	"bytes"
 	"errors"
 	"fmt"
+	"regexp"
 	"strings"
 	"unicode/utf8"
 
@@ -12,6 +13,9 @@ import (
 
 	"github.com/pullonce/pullonce/internal/auth"
 )
+
+// bcryptHash matches a complete hash. The bcrypt package accepts some truncated hashes, which no password matches.
+var bcryptHash = regexp.MustCompile(`^\$2[aby]\$\d\d\$[./A-Za-z0-9]{53}$`)
 
 // maxCost is the highest accepted bcrypt cost. Hashing takes seconds at this cost, and each increment doubles the time.
 const maxCost = 16
@@ -57,10 +61,13 @@ func checkUser(user, hash string) error {
 	case !isBcrypt:
 		return fmt.Errorf("user %q: the password is not hashed with bcrypt: generate the entry with `htpasswd -B`",
 			user)
-	case err != nil:
-		return fmt.Errorf("user %q: %w", user, err)
 	case strings.Contains(hash, "\r"):
 		return fmt.Errorf("user %q: the line ends with a carriage return alone: save the file with LF or CRLF", user)
+	case !bcryptHash.MatchString(hash):
+		return fmt.Errorf("user %q: the hash is truncated or damaged: it must have 60 characters, and has %d",
+			user, len(hash))
+	case err != nil:
+		return fmt.Errorf("user %q: %w", user, err)
 	case cost > maxCost:
 		return fmt.Errorf("user %q: bcrypt cost %d would make logins too slow: the maximum is %d",
 			user, cost, maxCost)

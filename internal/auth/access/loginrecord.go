@@ -15,6 +15,10 @@ const (
 	// the date of the last login.
 	loginKeys      = Keys + "login/"
 	loginRetention = 30 * 24 * time.Hour
+	// oldUseSuffix ends the key of a record of a login with the user's previous password. Its value is a time in RFC 3339
+	// format, which is updated every oldUseInterval. No user name contains a colon.
+	oldUseSuffix   = ":old"
+	oldUseInterval = 10 * time.Minute
 	// recordTimeout limits how long a login waits for its record to be written.
 	recordTimeout = time.Second
 	// recordRetry is the delay before a failed write of a login record is retried.
@@ -36,7 +40,7 @@ func (a *Authority) UsersThrough(ctx context.Context, node string) ([]string, er
 	now := time.Now()
 	var users []string
 	for _, key := range slices.Sorted(maps.Keys(records)) {
-		if !isOld(records[key], now) {
+		if !isOld(records[key], now) && !strings.HasSuffix(key, oldUseSuffix) {
 			users = append(users, strings.TrimPrefix(key, loginKeys+node+"/"))
 		}
 	}
@@ -52,7 +56,20 @@ func (a *Authority) UsersThrough(ctx context.Context, node string) ([]string, er
 func (a *Authority) recordLogin(ctx context.Context, node, user string) {
 	key := loginKeys + node + "/" + user
 	now := time.Now()
-	if _, isRecorded := a.recorded.Get(key); isRecorded {
+	a.record(ctx, key, key, day(now), now.UTC().Truncate(24*time.Hour).Add(24*time.Hour))
+}
+
+// recordOldUse is like recordLogin, for a login with the password that was replaced at the given time.
+func (a *Authority) recordOldUse(ctx context.Context, node, user string, replaced time.Time) {
+	key := loginKeys + node + "/" + user + oldUseSuffix
+	now := time.Now().UTC()
+	at := slices.MaxFunc([]time.Time{now, replaced}, time.Time.Compare) // the servers' clocks may differ
+	a.record(ctx, key+replaced.String(), key, at.Format(time.RFC3339Nano), now.Add(oldUseInterval))
+}
+
+// record writes a login record. It ignores further calls with the same id until the time next.
+func (a *Authority) record(ctx context.Context, id, key, value string, next time.Time) {
+	if _, isRecorded := a.recorded.Get(id); isRecorded {
 		return
 	}
 
@@ -60,25 +77,26 @@ func (a *Authority) recordLogin(ctx context.Context, node, user string) {
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), recordTimeout)
 	defer cancel()
 
-	next := now.UTC().Truncate(24 * time.Hour).Add(24 * time.Hour)
-	if err := a.writeRecord(ctx, key, now); err != nil {
+	now := time.Now()
+	if err := a.writeRecord(ctx, key, value, now); err != nil {
 		next = now.Add(recordRetry)
+		node, _, _ := strings.Cut(strings.TrimPrefix(key, loginKeys), "/")
 		a.log.LogAttrs(ctx, slog.LevelWarn, "cannot record a login", slog.String("member", node),
 			slog.Any("error", err))
 	}
 
-	a.recorded.SetFor(key, struct{}{}, time.Until(next))
+	a.recorded.SetFor(id, struct{}{}, time.Until(next))
 }
 
-// writeRecord sets the login record at key to the current date and removes some expired records. It does nothing if the
+// writeRecord sets the login record at key to value and removes some expired records. It does nothing if the
 // record is already up to date.
-func (a *Authority) writeRecord(ctx context.Context, key string, now time.Time) error {
+func (a *Authority) writeRecord(ctx context.Context, key, value string, now time.Time) error {
 	last, err := a.settings.Setting(ctx, key, true)
-	if err != nil || string(last) == day(now) {
+	if err != nil || string(last) == value {
 		return err
 	}
 
-	if err := a.settings.SetSetting(ctx, key, []byte(day(now))); err != nil {
+	if err := a.settings.SetSetting(ctx, key, []byte(value)); err != nil {
 		return err
 	}
 

@@ -177,6 +177,9 @@ func allowWithoutAuth(c auth.Caller, g *Grant, action auth.Action) error {
 // their upstream password, so they are not challenged.
 func (p *Policy) unauthorized(c auth.Caller, g *Grant, path string, action auth.Action) error {
 	e := &auth.UnauthorizedError{Message: "log in as a user who has the required permissions"}
+	if g.Expired {
+		e.Message = errExpired.Error()
+	}
 	_, hasToken := c.Authorization.Bearer()
 
 	switch {
