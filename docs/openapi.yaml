@@ -12,6 +12,25 @@ components:
             $ref: '#/components/schemas/ErrorResponse'
       description: Failure
   schemas:
+    Account:
+      properties:
+        expires:
+          format: date-time
+          type: string
+        last_used:
+          type: string
+        name:
+          type: string
+        old_password_until:
+          format: date-time
+          type: string
+        old_password_uses:
+          items:
+            $ref: '#/components/schemas/PasswordUse'
+          type: array
+      required:
+      - name
+      type: object
     Addresses:
       properties:
         admin:
@@ -357,6 +376,8 @@ components:
         bytes:
           type: integer
         copies:
+          type: integer
+        expiring_accounts:
           type: integer
         lost:
           type: integer
@@ -1003,6 +1024,20 @@ components:
       - schema_version
       - version
       type: object
+    PasswordUse:
+      properties:
+        host:
+          type: string
+        node:
+          type: string
+        time:
+          format: date-time
+          type: string
+      required:
+      - node
+      - host
+      - time
+      type: object
     Peers:
       properties:
         bytes_received:
@@ -1033,6 +1068,10 @@ components:
           type: string
         schema_version:
           type: integer
+        unknown_users:
+          items:
+            type: string
+          type: array
       required:
       - schema_version
       - permissions
@@ -1394,6 +1433,10 @@ components:
       type: object
     UserList:
       properties:
+        accounts:
+          items:
+            $ref: '#/components/schemas/Account'
+          type: array
         schema_version:
           type: integer
         users:
@@ -3186,8 +3229,19 @@ paths:
       summary: List the hosted registry's users
     post:
       description: The body contains one line for each user, in the format of htpasswd
-        -B. A line for an existing user changes the password.
+        -B. A line for an existing user changes the password. With keep_old, the previous
+        password stays valid for that time.
       parameters:
+      - in: query
+        name: expires
+        required: false
+        schema:
+          type: string
+      - in: query
+        name: keep_old
+        required: false
+        schema:
+          type: string
       - in: header
         name: Pullonce-Deadline
         schema:
@@ -3207,6 +3261,36 @@ paths:
       security:
       - adminToken: []
       summary: Add users from user:hash lines
+  /v1/users/expiry:
+    post:
+      description: Without the expires parameter, the account never expires.
+      parameters:
+      - in: query
+        name: id
+        required: true
+        schema:
+          type: string
+      - in: query
+        name: expires
+        required: false
+        schema:
+          type: string
+      - in: header
+        name: Pullonce-Deadline
+        schema:
+          type: string
+      responses:
+        '200':
+          content:
+            application/json:
+              schema:
+                $ref: '#/components/schemas/UserList'
+          description: Success
+        default:
+          $ref: '#/components/responses/Error'
+      security:
+      - adminToken: []
+      summary: Set or remove an account's expiry
   /v1/users/permissions:
     get:
       responses:

@@ -290,7 +290,7 @@ func (a *app) userPermissions(ctx context.Context, args []string, remove bool) e
 	}
 
 	for _, name := range permissions.UnknownUsers {
-		a.inform("warning: the rules name %s, who has no account; check the spelling, or run p2pctl user add", name)
+		a.inform("warning: the rules name %s, who has no account; check the spelling, or add the user", name)
 	}
 	if permissions.Permissions == "" {
 		return a.print(permissions,
