@@ -113,6 +113,8 @@ func (n *Node) openAdmin(ctx context.Context) error {
 		return err
 	}
 	cfg.Token = token
+	cfg.Name = n.cfg.Name
+	cfg.Events = adminBackend{n}
 	cfg.Audit = n.audit
 
 	pages := dashboard.New(dashboard.Deps{Farm: adminBackend{n}, Images: n.operator, IsPublic: n.isPublicImage})

@@ -12,8 +12,10 @@ import (
 	"time"
 
 	"github.com/pullonce/pullonce/internal/admin/adminapi"
+	"github.com/pullonce/pullonce/internal/audit"
 	"github.com/pullonce/pullonce/internal/auth/access"
 	"github.com/pullonce/pullonce/internal/catalog"
+	"github.com/pullonce/pullonce/internal/imageapi"
 )
 
 // Users returns the names of the farm's users, sorted.
@@ -78,14 +80,7 @@ func (o adminBackend) SetUsers(ctx context.Context, htpasswd []byte, opts admina
 	}
 
 	for _, name := range slices.Sorted(maps.Keys(users)) {
-		err := o.updateAccount(ctx, name, func(account *access.Account) error {
-			*account = account.WithPassword(users[name], opts.KeepOld, time.Now())
-			if opts.Expires > 0 {
-				account.Expires = expiryAfter(opts.Expires)
-			}
-			return nil
-		})
-		if err != nil {
+		if err := o.setUser(ctx, name, users[name], opts); err != nil {
 			return fmt.Errorf("user %s: %w", name, err)
 		}
 	}
@@ -93,32 +88,58 @@ func (o adminBackend) SetUsers(ctx context.Context, htpasswd []byte, opts admina
 	return nil
 }
 
-// SetUserExpiry makes an account expire after the given time, or never if that is 0. It returns adminapi.ErrUnknownID
-// if the user does not exist.
-func (o adminBackend) SetUserExpiry(ctx context.Context, name string, after time.Duration) error {
-	return o.updateAccount(ctx, name, func(account *access.Account) error {
+func (o adminBackend) setUser(ctx context.Context, name, hash string, opts adminapi.UserOptions) error {
+	return o.updateAccount(ctx, name, func(account *access.Account, e *audit.Event) error {
+		e.Action = audit.SetPassword
 		if account.Hash == "" {
-			return fmt.Errorf("user %s: %w", name, adminapi.ErrUnknownID)
+			e.Action = audit.AddUser
 		}
-		account.Expires = expiryAfter(after)
+
+		*account = account.WithPassword(hash, opts.KeepOld, time.Now())
+		var reasons []string
+		if account.Old.Hash != "" {
+			reasons = append(reasons, "the old password is valid until "+imageapi.FormatTime(account.Old.Until))
+		}
+		if opts.Expires > 0 {
+			reasons = append(reasons, setExpiry(account, opts.Expires))
+		}
+		e.Reason = strings.Join(reasons, "; ")
 		return nil
 	})
 }
 
-// expiryAfter returns the time after d, or the zero time if d is 0.
-func expiryAfter(d time.Duration) time.Time {
-	if d == 0 {
-		return time.Time{}
-	}
-	return time.Now().Add(d).UTC()
+// SetUserExpiry makes an account expire after the given time, or never if that is 0. It returns adminapi.ErrUnknownID
+// if the user does not exist.
+func (o adminBackend) SetUserExpiry(ctx context.Context, name string, after time.Duration) error {
+	return o.updateAccount(ctx, name, func(account *access.Account, e *audit.Event) error {
+		if account.Hash == "" {
+			return fmt.Errorf("user %s: %w", name, adminapi.ErrUnknownID)
+		}
+		e.Action = audit.SetExpiry
+		e.Reason = setExpiry(account, after)
+		return nil
+	})
 }
 
-// updateAccount changes a user's account, which is zero if the user does not exist.
-func (o adminBackend) updateAccount(ctx context.Context, name string, change func(*access.Account) error) error {
-	return o.updateSetting(ctx, access.UserKeys+name, func(value []byte) ([]byte, error) {
+// setExpiry makes account expire after d, or never if d is 0. It returns a description of the result.
+func setExpiry(account *access.Account, d time.Duration) string {
+	if d == 0 {
+		account.Expires = time.Time{}
+		return "the account never expires"
+	}
+	account.Expires = time.Now().Add(d).UTC()
+	return "the account expires at " + imageapi.FormatTime(account.Expires)
+}
+
+// updateAccount changes a user's account, which is zero if the user does not exist. change also completes the event.
+func (o adminBackend) updateAccount(
+	ctx context.Context, name string, change func(*access.Account, *audit.Event) error,
+) error {
+	e := audit.New(ctx, audit.SetPassword).On(name)
+	return o.updateSetting(ctx, access.UserKeys+name, &e, func(value []byte) ([]byte, error) {
 		account, err := access.ParseAccount(value)
 		if err == nil {
-			err = change(&account)
+			err = change(&account, &e)
 		}
 		if err != nil {
 			return nil, err
@@ -127,8 +148,11 @@ func (o adminBackend) updateAccount(ctx context.Context, name string, change fun
 	})
 }
 
-// updateSetting replaces a setting with the result of change. It starts over if another write intervenes.
-func (o adminBackend) updateSetting(ctx context.Context, key string, change func([]byte) ([]byte, error)) error {
+// updateSetting replaces a setting with the result of change, and records e unless it is nil. It starts over if another
+// write intervenes, and does nothing if the value stays the same.
+func (o adminBackend) updateSetting(
+	ctx context.Context, key string, e *audit.Event, change func([]byte) ([]byte, error),
+) error {
 	for {
 		value, index, err := o.n.catalog.SettingAt(ctx, key, false)
 		if err != nil {
@@ -139,8 +163,11 @@ func (o adminBackend) updateSetting(ctx context.Context, key string, change func
 			return err
 		}
 
-		err = o.apply(ctx, catalog.SwapSetting{Key: key, Value: next, IfIndex: index})
-		if !errors.Is(err, catalog.ErrChanged) {
+		var action catalog.Action = catalog.SwapSetting{Key: key, Value: next, IfIndex: index}
+		if e != nil {
+			action = catalog.WithEvent(action, *e)
+		}
+		if err := o.apply(ctx, action); !errors.Is(err, catalog.ErrChanged) {
 			return err
 		}
 	}
@@ -149,25 +176,29 @@ func (o adminBackend) updateSetting(ctx context.Context, key string, change func
 // RemoveUser removes a user, also from the access rules, so that a new account with the same name inherits nothing. It
 // returns adminapi.ErrUnknownID if the user does not exist.
 func (o adminBackend) RemoveUser(ctx context.Context, name string) error {
-	hash, err := o.n.catalog.Setting(ctx, access.UserKeys+name, false)
+	value, err := o.n.catalog.Setting(ctx, access.UserKeys+name, false)
 	if err != nil {
 		return o.adminError(err)
 	}
-	if len(hash) == 0 {
+	if len(value) == 0 {
 		return fmt.Errorf("user %s: %w", name, adminapi.ErrUnknownID)
 	}
 
-	err = o.updateSetting(ctx, access.PermissionsKey, func(document []byte) ([]byte, error) {
-		document, err := access.WithoutUser(document, name)
+	e := audit.New(ctx, audit.RemoveUser).On(name)
+	err = o.updateSetting(ctx, access.PermissionsKey, nil, func(document []byte) ([]byte, error) {
+		edited, err := access.WithoutUser(document, name)
 		if err != nil {
 			return nil, fmt.Errorf("%w: %w", adminapi.ErrRefused, err)
 		}
-		return document, nil
+		if !bytes.Equal(edited, document) {
+			e.Reason = "also removed from the access rules"
+		}
+		return edited, nil
 	})
 	if err != nil {
 		return err
 	}
-	return o.apply(ctx, catalog.SetSetting{Key: access.UserKeys + name})
+	return o.apply(ctx, catalog.WithEvent(catalog.SetSetting{Key: access.UserKeys + name}, e))
 }
 
 // Permissions returns the farm's permissions document, or nil if access control is disabled.
@@ -182,7 +213,12 @@ func (o adminBackend) SetPermissions(ctx context.Context, document []byte) error
 	if err := access.CheckNewPermissions(o.n.cfg.Hosted.Prefix, document); err != nil {
 		return fmt.Errorf("%w: %w", adminapi.ErrInvalid, err)
 	}
-	return o.apply(ctx, catalog.SetSetting{Key: access.PermissionsKey, Value: document})
+
+	e := audit.New(ctx, audit.SetPermissions).On("the access rules")
+	if len(document) == 0 {
+		e.Reason = "access control is disabled"
+	}
+	return o.apply(ctx, catalog.WithEvent(catalog.SetSetting{Key: access.PermissionsKey, Value: document}, e))
 }
 
 // apply commits an operator's action to the catalog, and returns an error if the commit fails or the action is

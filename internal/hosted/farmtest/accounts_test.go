@@ -3,6 +3,7 @@ package farmtest
 import (
 	"net/http"
 	"slices"
+	"strings"
 	"testing"
 	"time"
 
@@ -73,5 +74,17 @@ func TestAccountLifecycle(t *testing.T) {
 		settle(admin.RemoveUser(t.Context(), "ci"))
 		setPassword("other", adminapi.UserOptions{})
 		push("other", http.StatusForbidden)
+
+		log, err := admin.Events(t.Context(), adminapi.EventQuery{})
+		testfarm.NoError(t, err)
+		var got []string
+		for _, e := range slices.Backward(log.Events) {
+			if e.Target == "ci" {
+				got = append(got, strings.TrimPrefix(string(e.Action), "user-"))
+			}
+		}
+		if want := "add passwd passwd expire expire remove add"; strings.Join(got, " ") != want {
+			t.Errorf("events about the account = %q; want %s", got, want)
+		}
 	})
 }
