@@ -32,13 +32,19 @@ func (o adminBackend) Users(ctx context.Context) ([]string, error) {
 func (o adminBackend) Accounts(ctx context.Context) (accounts []adminapi.Account, _ error) {
 	all, err := o.n.authority.Usage(ctx)
 	for _, u := range all {
-		account := adminapi.Account{Name: u.Name, Expires: u.Expires, LastUsed: u.LastUsed, OldPasswordUntil: u.OldUntil}
+		account := adminapi.Account{
+			Name:             u.Name,
+			Expires:          u.Expires,
+			LastUsed:         u.LastUsed,
+			OldPasswordUntil: u.OldUntil,
+		}
 		for _, id := range slices.Sorted(maps.Keys(u.OldUses)) {
 			m, _ := o.n.directory.Lookup(id)
 			use := adminapi.PasswordUse{Node: id, Host: cmp.Or(m.Name, id), Time: u.OldUses[id]}
 			account.OldPasswordUses = append(account.OldPasswordUses, use)
 		}
-		slices.SortStableFunc(account.OldPasswordUses, func(a, b adminapi.PasswordUse) int { return b.Time.Compare(a.Time) })
+		slices.SortStableFunc(account.OldPasswordUses,
+			func(a, b adminapi.PasswordUse) int { return b.Time.Compare(a.Time) })
 		accounts = append(accounts, account)
 	}
 	return accounts, o.adminError(err)

@@ -83,8 +83,8 @@ type Users interface {
 	// SetUsers adds users, or changes their passwords. htpasswd has one line of user:hash per user, as written by
 	// `htpasswd -B`. For invalid input it returns ErrInvalid and changes nothing.
 	SetUsers(ctx context.Context, htpasswd []byte, opts adminapi.UserOptions) error
-	// SetUserExpiry makes an account expire after the given time, or never if that is 0. It fails with ErrUnknownID when
-	// there is no such user.
+	// SetUserExpiry makes an account expire after the given time, or never if that is 0. It fails with ErrUnknownID
+	// when there is no such user.
 	SetUserExpiry(ctx context.Context, name string, after time.Duration) error
 	// RemoveUser removes a user, also from the access policy. It fails with ErrUnknownID when there is no such
 	// user.

@@ -77,7 +77,8 @@ func (f *testFarm) Members() []member.Member {
 	for _, m := range f.members {
 		list = append(list,
 			member.Member{
-				ID: m.id, State: m.state, Zone: m.node.Zone, Version: m.node.Version, PeerAddr: m.peer, Server: m.isServer,
+				ID: m.id, State: m.state, Zone: m.node.Zone, Version: m.node.Version, PeerAddr: m.peer,
+				Server: m.isServer,
 			})
 	}
 	return list

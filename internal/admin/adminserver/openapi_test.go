@@ -65,7 +65,10 @@ var operations = []struct {
 	},
 	{"POST /v1/nodes/remove?id!=ID", "Remove a node whose host is gone", nil, adminapi.HostList{}},
 	{"GET /v1/users?node=ID", "List the hosted registry's users", nil, adminapi.UserList{}},
-	{"POST /v1/users?expires=DURATION&keep_old=DURATION", "Add users from user:hash lines", "text/plain", adminapi.UserList{}},
+	{
+		"POST /v1/users?expires=DURATION&keep_old=DURATION", "Add users from user:hash lines", "text/plain",
+		adminapi.UserList{},
+	},
 	{"POST /v1/users/expiry?id!=NAME&expires=DURATION", "Set or remove an account's expiry", nil, adminapi.UserList{}},
 	{"POST /v1/users/remove?id!=NAME", "Remove a user", nil, adminapi.UserList{}},
 	{"GET /v1/users/permissions", "Get user permissions", nil, adminapi.Permissions{}},

@@ -42,7 +42,7 @@ func TestExpiryNeedsUpgradedServers(t *testing.T) {
 		_, change := c.SetUserExpiry(t.Context(), "a", time.Hour)
 		for _, err := range []error{expires, keepOld, change} {
 			if isRefused := strings.HasSuffix(fmt.Sprint(err), "passwords expire: b"); isRefused != isServer {
-				t.Errorf("request with an earlier node (server: %v) = %v; want an error only for a server", isServer, err)
+				t.Errorf("request beside an earlier node (server: %v) = %v; want an error if a server", isServer, err)
 			}
 		}
 

@@ -146,7 +146,8 @@ func TestWithoutUser(t *testing.T) {
 			}
 
 			p := newFarm(t, string(edited), htpasswd(t, "bob", "b")).voter()
-			if err := p.Allow(t.Context(), request(caller("bob", "b"), "app", auth.Read)); !errors.Is(err, oci.ErrDenied) {
+			err = p.Allow(t.Context(), request(caller("bob", "b"), "app", auth.Read))
+			if !errors.Is(err, oci.ErrDenied) {
 				t.Errorf("Allow(new account) = %v; want %v", err, oci.ErrDenied)
 			}
 		})

@@ -17,8 +17,8 @@ type Grant struct {
 	Wrong bool `json:"wrong,omitempty"`
 	// Expired is set in addition to Wrong if the password is correct, but the account has expired.
 	Expired bool `json:"expired,omitempty"`
-	// ValidFor, if nonzero, is the time until the account or the password ends. It is relative, so that an agent's clock
-	// need not be correct.
+	// ValidFor, if nonzero, is the time until the account or the password ends. It is relative, so that an agent's
+	// clock need not be correct.
 	ValidFor time.Duration `json:"valid_for,omitempty"`
 	// RetryAfter is how long a rate-limited node must wait before retrying. If it is nonzero, the credentials were not
 	// checked.

@@ -15,8 +15,8 @@ const (
 	// the date of the last login.
 	loginKeys      = Keys + "login/"
 	loginRetention = 30 * 24 * time.Hour
-	// oldUseSuffix ends the key of a record of a login with the user's previous password. Its value is a time in RFC 3339
-	// format, which is updated every oldUseInterval. No user name contains a colon.
+	// oldUseSuffix ends the key of a record of a login with the user's previous password. Its value is a time in
+	// RFC 3339 format, which is updated every oldUseInterval. No user name contains a colon.
 	oldUseSuffix   = ":old"
 	oldUseInterval = 10 * time.Minute
 	// recordTimeout limits how long a login waits for its record to be written.

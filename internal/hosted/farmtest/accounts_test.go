@@ -37,7 +37,8 @@ func TestAccountLifecycle(t *testing.T) {
 		wantNotice := func(want bool) {
 			t.Helper()
 			s, err := agent.Admin().Status(t.Context(), 0)
-			got := slices.ContainsFunc(s.Warnings, func(w adminapi.Warning) bool { return w.Kind == adminapi.WarnExpiry })
+			got := slices.ContainsFunc(s.Warnings,
+				func(w adminapi.Warning) bool { return w.Kind == adminapi.WarnExpiry })
 			if err != nil || got != want || s.Degraded {
 				t.Errorf("Status() = %v, %v; want a healthy farm, and a notice about expiry: %v", s.Warnings, err, want)
 			}
