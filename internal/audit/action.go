@@ -31,6 +31,7 @@ const (
 const (
 	AddUser        Action = "user-add"
 	SetPassword    Action = "user-passwd"
+	SetExpiry      Action = "user-expire"
 	RemoveUser     Action = "user-remove"
 	SetPermissions Action = "permissions"
 )
