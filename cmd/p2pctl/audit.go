@@ -39,7 +39,7 @@ Without a quorum, the command lists what this server knows, and exits with code 
 			return err
 		}
 		if q.Limit < 1 || q.Limit > adminapi.MaxEvents {
-			return usageError(fmt.Sprintf("--limit must be between 1 and %d", adminapi.MaxEvents))
+			return usageError("--limit must be between 1 and %d", adminapi.MaxEvents)
 		}
 		return a.showEvents(ctx, q)
 	})
