@@ -63,22 +63,28 @@ func (o adminBackend) BackUpCatalog(ctx context.Context, w io.Writer) error {
 	return o.adminError(o.n.catalog.Backup(ctx, w))
 }
 
-// RestoreCatalog replaces the catalog and pauses garbage collection, giving the operator time to notice missing
-// content.
+// RestoreCatalog implements adminserver.Catalog.
 func (o adminBackend) RestoreCatalog(ctx context.Context, opts adminapi.Restore) (adminapi.RestoreReport, error) {
-	restored, err := o.n.catalog.Restore(ctx, catalog.RestoreOptions{
-		Backup:    opts.Backup,
-		SetAside:  opts.PreRotation,
-		Empty:     opts.Empty,
-		Force:     opts.Force,
-		Settings:  []catalog.Setting{hosted.CollectionPause()},
-		CheckUndo: o.n.checkUndo,
+	report, err := o.restoreCatalog(ctx, catalog.RestoreOptions{
+		Backup:   opts.Backup,
+		SetAside: opts.PreRotation,
+		Empty:    opts.Empty,
+		Force:    opts.Force,
 	})
 	if undo, ok := errors.AsType[*adminapi.UndoError](err); ok && errors.Is(err, catalog.ErrQuorum) {
-		return adminapi.RestoreReport{}, fmt.Errorf("%w: %w", adminapi.ErrHasQuorum, undo)
+		return report, fmt.Errorf("%w: %w", adminapi.ErrHasQuorum, undo)
 	}
+	return report, o.adminError(err)
+}
+
+// restoreCatalog replaces the catalog and pauses garbage collection, giving the operator time to notice missing
+// content. It returns the errors of package catalog.
+func (o adminBackend) restoreCatalog(ctx context.Context, opts catalog.RestoreOptions) (adminapi.RestoreReport, error) {
+	opts.Settings = append(opts.Settings, hosted.CollectionPause())
+	opts.CheckUndo = o.n.checkUndo
+	restored, err := o.n.catalog.Restore(ctx, opts)
 	if err != nil {
-		return adminapi.RestoreReport{}, o.adminError(err)
+		return adminapi.RestoreReport{}, err
 	}
 
 	content := restored.Content

@@ -155,6 +155,7 @@ func (o adminBackend) hostedStatus() *adminapi.Hosted {
 		Repairing:            s.Repairing,
 		Uploads:              usage.Uploads,
 		AnonymouslyWritable:  isOpen && hasPushedContent(content),
+		Backup:               n.backupStatus(content),
 	}
 }
 

@@ -79,6 +79,10 @@ type Config struct {
 	// AnonymousWrites allows unauthenticated pushes while the farm has no users. Without it, such pushes are allowed
 	// only until the node receives or issues a join token. Default false.
 	AnonymousWrites bool
+	// BackupDir is where a timer outside the node stores backups. The node only expects them. Default "": none.
+	BackupDir string
+	// BackupMaxAge is the age at which the last backup is overdue; 0 disables all reports about backups. Default 36 h.
+	BackupMaxAge time.Duration
 	// FastStartExclude lists repositories for which this host does not fetch unpacked layers. Default: none.
 	FastStartExclude []string
 	// HostFiles is the host's root directory, used to check the engine's configuration. If nil, the check is skipped.
@@ -147,6 +151,8 @@ func Default(dir string) Config {
 		Rollout:     rollout.Default(),
 		Egress:      EgressYes,
 		StopGrace:   20 * time.Second,
+
+		BackupMaxAge: 36 * time.Hour,
 	}
 }
 

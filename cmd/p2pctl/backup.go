@@ -1,96 +1,176 @@
 package main
 
 import (
-	"bufio"
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
-	"io"
-	"io/fs"
-	"os"
-	"path/filepath"
+	"os/exec"
+	"strings"
+	"time"
 
-	"github.com/google/renameio/v2"
 	"github.com/spf13/cobra"
 
 	"github.com/pullonce/pullonce/internal/admin/adminapi"
-	"github.com/pullonce/pullonce/internal/support/atomicfile"
+	"github.com/pullonce/pullonce/internal/admin/backupdir"
+	"github.com/pullonce/pullonce/internal/engine/engineconfig"
+	"github.com/pullonce/pullonce/internal/imageapi"
+	"github.com/pullonce/pullonce/internal/support/sleep"
 )
 
+// backupRetryDelay is how long p2pctl backup --every waits after a failure.
+const backupRetryDelay = 10 * time.Minute
+
+type backupOptions struct {
+	keep      int
+	every     time.Duration
+	scheduled bool
+}
+
 func newBackup(a *app) *cobra.Command {
-	return &cobra.Command{
-		Use:   "backup FILE",
-		Short: "Back up the catalog to FILE, or to stdout if FILE is -",
-		Long: `p2pctl catalog backup saves the whole catalog: hosted repositories with their tags
-and manifests, pins, users with their password hashes, and revocations. It does not
-save the tokens. Run it on a server. To back up the image layers, use
-p2pctl image export --hosted.
+	var o backupOptions
+	cmd := &cobra.Command{
+		Use:     "backup DIR",
+		Short:   "Back up the catalog and all hosted and imported images",
+		Example: "  p2pctl backup /mnt/backup/pullonce",
+		Long: `p2pctl backup adds a backup to DIR, and deletes the oldest backups there. Run it as root on
+a server. It saves the catalog and all hosted and imported images, but not the tokens.
+To run it daily, set backup.dir in p2pd.yaml.
 
-FILE is replaced atomically when the backup is complete, and only its owner can
-read it. A backup written to stdout is complete only if the exit code is 0.`,
-		Args: cobra.ExactArgs(1),
-		RunE: a.command(func(ctx context.Context, args []string) error { return a.backUp(ctx, args[0]) }),
+DIR is an OCI image layout that only its owner can read. Only the blobs that DIR lacks are
+copied. An interrupted run leaves the earlier backups intact.
+
+Blocked images are skipped and listed. If an image is lost, the command saves all others,
+lists it, and exits with code 3.`,
+		Args: func(cmd *cobra.Command, args []string) error {
+			if o.scheduled {
+				return cobra.NoArgs(cmd, args)
+			}
+			return cobra.ExactArgs(1)(cmd, args)
+		},
+		RunE: a.command(func(ctx context.Context, args []string) error {
+			switch {
+			case o.keep < 1:
+				return usageError("--keep must be at least 1")
+			case o.scheduled:
+				return a.backUpAsConfigured(ctx, o.keep)
+			case o.every == 0:
+				return a.backUp(ctx, args[0], o.keep)
+			case o.every < time.Minute:
+				return usageError("--every must be at least 1m")
+			}
+			a.backUpRepeatedly(ctx, args[0], o)
+			return nil
+		}),
 	}
+
+	cmd.Flags().IntVar(&o.keep, "keep", 7, "number of backups to keep")
+	cmd.Flags().DurationVar(&o.every, "every", 0, "keep running, and back up whenever the latest backup is this old")
+	cmd.Flags().BoolVar(&o.scheduled, "scheduled", false, "back up to backup.dir, if that is set")
+	_ = cmd.Flags().MarkHidden("scheduled") // used by p2pd-backup.service
+	cmd.MarkFlagsMutuallyExclusive("every", "scheduled")
+	return cmd
 }
 
-// backupResult is the JSON output of p2pctl catalog backup.
-type backupResult struct {
+// savedBackup is the JSON output of p2pctl backup.
+type savedBackup struct {
 	adminapi.Document
-	File  string `json:"file"`
-	Bytes int64  `json:"bytes"`
+	Dir string `json:"dir"`
+	backupdir.Saved
 }
 
-// backUp saves the catalog to a file and prints its size. If file is "-", it writes the catalog to
-// stdout instead.
-func (a *app) backUp(ctx context.Context, file string) error {
-	if file == "-" {
-		_, err := a.client.BackUpCatalog(ctx, a.stdout)
+// backUp adds a backup to dir. It returns errDegraded if the backup lacks an image that is not blocked.
+func (a *app) backUp(ctx context.Context, dir string, keep int) error {
+	if err := a.client.RequireSocket(); err != nil {
 		return err
 	}
-
-	n, err := a.saveToFile(file, func(w io.Writer) error {
-		_, err := a.client.BackUpCatalog(ctx, w)
-		return err
-	})
+	d, err := backupdir.Create(ctx, dir, a.reportWait)
 	if err != nil {
+		return fmt.Errorf("back up: %w", err)
+	}
+	defer func() { _ = d.Close() }()
+
+	stop := a.progress("saving", nil)
+	saved, err := d.BackUp(ctx, a.client, keep)
+	stop()
+	if saved.Number == 0 {
 		return err
 	}
 
-	return a.print(backupResult{header, file, n}, fmt.Sprintf("saved %s to %s\n", formatSize(n), printable(file)))
+	text := fmt.Sprintf("saved backup %d to %s: the catalog and %s (copied %s, %s)\n",
+		saved.Number, printable(dir), plural(saved.Images, "image"),
+		plural(saved.CopiedBlobs, "blob"), formatSize(saved.CopiedBytes))
+	text += omissionsText(saved.BackupSummary)
+	return cmp.Or(a.print(savedBackup{header, dir, saved}, text), err, degradedIf(len(saved.Missing) > 0))
 }
 
-// saveToFile atomically replaces file with the data produced by the write callback. It returns the number of bytes
-// written.
-func (a *app) saveToFile(file string, write func(io.Writer) error) (int64, error) {
-	if info, err := os.Stat(file); err == nil && !info.Mode().IsRegular() {
-		return 0, fmt.Errorf("cannot save to %s: not a regular file", file)
-	} else if err != nil && !errors.Is(err, fs.ErrNotExist) {
-		return 0, fmt.Errorf("save: %w", err)
-	}
+func (a *app) reportWait(reason string) { a.inform("waiting: %s", reason) }
 
-	pending, err := renameio.NewPendingFile(file, renameio.WithTempDir(filepath.Dir(file)),
-		renameio.WithStaticPermissions(0o600))
+// omissionsText lists the images that a backup lacks.
+func omissionsText(s imageapi.BackupSummary) string {
+	var out strings.Builder
+	for _, image := range s.Blocked {
+		fmt.Fprintf(&out, "skipped %s, which is blocked\n", image)
+	}
+	for _, image := range s.Missing {
+		fmt.Fprintf(&out, "missing %s: %s\n", image.Name, printable(image.Error))
+	}
+	return out.String()
+}
+
+// backUpAsConfigured backs up to the backup.dir of p2pd.service. It does nothing if that is unset, or on an agent,
+// which may share its configuration with the servers. It does not ask the node for the directory, because that would
+// let a compromised node choose where root writes.
+func (a *app) backUpAsConfigured(ctx context.Context, keep int) error {
+	p2pd, err := findP2pd()
 	if err != nil {
-		return 0, fmt.Errorf("save to %s: %w", file, err)
+		return err
 	}
-	defer func() { _ = pending.Cleanup() }() // removes the temporary file after a failure
-
-	buffer := bufio.NewWriterSize(pending, 1<<20)
-	out := &countingWriter{w: buffer}
-	defer a.progress("saving", out.n.Load)()
-	if err := write(out); err != nil {
-		return 0, err
+	query := exec.CommandContext(ctx, p2pd, "backup-dir")
+	query.Stderr = a.stderr
+	if query.Env, err = engineconfig.ServiceEnvironment(ctx); err != nil {
+		return err
 	}
-
-	if err = buffer.Flush(); err == nil {
-		err = pending.CloseAtomicallyReplace() // syncs the file before renaming it
-	}
-	if err == nil {
-		err = atomicfile.SyncDir(filepath.Dir(file))
-	}
+	dir, err := query.Output()
 	if err != nil {
-		return 0, fmt.Errorf("save to %s: %w", file, err)
+		return fmt.Errorf("read backup.dir: %w", err)
+	}
+	if len(dir) == 0 {
+		return nil
 	}
 
-	return out.n.Load(), nil
+	if n, err := a.client.Node(ctx, a.queryTimeout()); err != nil || !n.Server {
+		return err
+	}
+	return a.backUp(ctx, string(dir), keep)
+}
+
+// backUpRepeatedly backs up at intervals until ctx is done. It prints errors, and tries again. It schedules each backup
+// by the age of the latest one, so that restarts neither delay a backup nor displace older ones.
+func (a *app) backUpRepeatedly(ctx context.Context, dir string, o backupOptions) {
+	for wait := time.Duration(0); sleep.For(ctx, wait) == nil; {
+		if wait = o.every - a.latestBackupAge(ctx, dir, o.every); wait > 0 {
+			continue
+		}
+
+		wait = min(o.every, backupRetryDelay)
+		if err := a.backUp(ctx, dir, o.keep); err != nil && !errors.Is(err, errDegraded) && ctx.Err() == nil {
+			a.inform("%v", err)
+		}
+	}
+}
+
+// latestBackupAge returns the age of the latest backup in dir, or unknown if there is no readable backup.
+func (a *app) latestBackupAge(ctx context.Context, dir string, unknown time.Duration) time.Duration {
+	d, number, err := a.openBackupDir(ctx, dir, 0)
+	if err != nil {
+		return unknown
+	}
+	defer func() { _ = d.Close() }()
+
+	record, err := d.Record(number)
+	if err != nil {
+		return unknown
+	}
+	return time.Since(record.Time).Abs()
 }

@@ -26,7 +26,7 @@ If the quorum is lost permanently, use p2pctl catalog restore to recover the cat
 			Short: "Show the state of the catalog and its voters",
 			Args:  cobra.NoArgs,
 			RunE:  a.command(a.catalogStatus),
-		}, newBackup(a), newRestore(a))
+		}, newCatalogBackup(a), newCatalogRestore(a))
 
 	cmd.RunE = a.command(a.catalogStatus)
 	return cmd

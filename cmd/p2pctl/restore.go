@@ -1,131 +1,193 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
-	"io"
 	"net/http"
-	"os"
 	"slices"
+	"strconv"
 	"strings"
-	"time"
 
 	"github.com/spf13/cobra"
 
 	"github.com/pullonce/pullonce/internal/admin/adminapi"
+	"github.com/pullonce/pullonce/internal/admin/backupdir"
+	"github.com/pullonce/pullonce/internal/imageapi"
 )
 
 func newRestore(a *app) *cobra.Command {
-	var opts adminapi.Restore
+	var from int
+	var list, verify bool
 	cmd := &cobra.Command{
-		Use:   "restore [FILE]",
-		Short: "Replace a catalog that is lost, or has permanently lost its quorum",
-		Long: `p2pctl catalog restore creates a new catalog on the server that p2pctl connects to. All
-other nodes switch to it, including servers that come back later.
+		Use:     "restore DIR",
+		Short:   "Recover an empty farm from a backup, or repair lost images",
+		Example: "  p2pctl restore /mnt/backup/pullonce\n  p2pctl restore /mnt/backup/pullonce --verify",
+		Long: `p2pctl restore reads a directory that p2pctl backup wrote. Run it as root on a server. It waits
+up to two minutes for the farm to become ready, and is safe to repeat.
 
-Without FILE, it restores from the newest replica on any reachable server. There is one
-exception. When a server's token or name changes, it keeps a copy of its old catalog. If
-no user has written to the current catalog, the command restores that copy instead.
+If no server has any users, pins or images, it restores the catalog and the images of
+the latest backup. Otherwise, it never replaces the catalog or changes a tag. It only
+repairs the images that the catalog lists, with the blobs of all backups in DIR.
 
-With FILE (- for stdin), it restores from a backup, and changes made since the backup are
-lost. If a server still has such changes, the command lists them and requires --force.
-With --empty, it discards all users, pins and pushed images.
+The exit code is 3 if an image is still lost afterwards, unless that image is blocked.`,
+		Args: cobra.ExactArgs(1),
+		RunE: a.command(func(ctx context.Context, args []string) error {
+			d, number, err := a.openBackupDir(ctx, args[0], from)
+			if err != nil {
+				return err
+			}
+			defer func() { _ = d.Close() }()
 
-The command lists the new catalog's users and pins. Review them if a server was compromised.`,
-		Args: cobra.MaximumNArgs(1),
-		RunE: a.command(func(ctx context.Context, args []string) error { return a.restore(ctx, args, opts) }),
+			switch {
+			case list:
+				return a.listBackups(d)
+			case verify:
+				return a.verifyBackup(ctx, d, number)
+			}
+			return a.restore(ctx, d, number)
+		}),
 	}
 
-	cmd.Flags().BoolVar(&opts.Force, "force", false,
-		"replace the catalog even if it is working and contains user data, or has changed since the backup")
-	cmd.Flags().BoolVar(&opts.PreRotation, "pre-rotation", false,
-		"restore the catalog that the servers had before they moved to a new farm")
-	cmd.Flags().BoolVar(&opts.Empty, "empty", false, "start with an empty catalog: no users, pins or pushed images")
+	cmd.Flags().IntVar(&from, "from", 0, "`number` of the backup to use (default: the latest)")
+	cmd.Flags().BoolVar(&list, "list", false, "only list the backups; needs no node")
+	cmd.Flags().BoolVar(&verify, "verify", false, "only check every file of the backup; needs no node")
+	cmd.MarkFlagsMutuallyExclusive("list", "verify")
+	cmd.MarkFlagsMutuallyExclusive("list", "from")
 	return cmd
 }
 
-// restore replaces the farm's catalog and prints a summary. If args is not empty, args[0] is the backup file to
-// restore.
-func (a *app) restore(ctx context.Context, args []string, opts adminapi.Restore) error {
-	sources := slices.DeleteFunc([]bool{len(args) > 0, opts.PreRotation, opts.Empty}, func(chosen bool) bool {
-		return !chosen
-	})
-	if len(sources) > 1 {
-		return usageError("use only one of FILE, --pre-rotation and --empty")
+// openBackupDir opens a directory that has the backup with the given number. For 0, it returns the latest number.
+func (a *app) openBackupDir(ctx context.Context, dir string, number int) (*backupdir.Dir, int, error) {
+	d, err := backupdir.Open(ctx, dir, a.reportWait)
+	if err != nil {
+		return nil, 0, err
 	}
 
-	if len(args) > 0 {
-		backup, err := openBackup(args[0])
+	numbers, err := d.Numbers()
+	switch {
+	case err != nil:
+	case len(numbers) == 0:
+		err = fmt.Errorf("%s holds no backups", dir)
+	case number == 0:
+		return d, slices.Max(numbers), nil
+	case slices.Contains(numbers, number):
+		return d, number, nil
+	default:
+		err = fmt.Errorf("%s has no backup %d; use --list to see its backups", dir, number)
+	}
+	return nil, 0, errors.Join(err, d.Close())
+}
+
+// A listedBackup describes one backup in the JSON output of p2pctl restore --list and --verify.
+type listedBackup struct {
+	Number int `json:"number"`
+	imageapi.BackupSummary
+	Problems []string `json:"problems,omitempty"` // files that are missing or damaged
+}
+
+type backupList struct {
+	adminapi.Document
+	Backups []listedBackup `json:"backups"`
+}
+
+func (a *app) listBackups(d *backupdir.Dir) error {
+	numbers, err := d.Numbers()
+	if err != nil {
+		return err
+	}
+
+	result := backupList{Document: header}
+	rows := newTable("BACKUP", "TIME", "IMAGES", "BLOCKED", "MISSING")
+	for _, n := range numbers {
+		r, err := d.Record(n)
+		listed := listedBackup{Number: n, BackupSummary: r.BackupSummary}
 		if err != nil {
-			return err
+			listed.Problems = []string{err.Error()}
+			rows.add(strconv.Itoa(n), "damaged", "-", "-", "-")
+		} else {
+			rows.add(strconv.Itoa(n), formatTime(r.Time), strconv.Itoa(r.Images), strconv.Itoa(len(r.Blocked)),
+				strconv.Itoa(len(r.Missing)))
 		}
-		defer func() { _ = backup.Close() }()
-		opts.Backup = backup
+		result.Backups = append(result.Backups, listed)
+	}
+	return a.print(result, rows.String())
+}
+
+// verifyBackup fails if a file is missing or damaged, and returns errDegraded if the backup never had one of its images.
+func (a *app) verifyBackup(ctx context.Context, d *backupdir.Dir, number int) error {
+	record, err := d.Record(number)
+	if err != nil {
+		return err
+	}
+	stop := a.progress("verifying", nil)
+	problems, err := d.Verify(ctx, number, record)
+	stop()
+	if err != nil {
+		return err
 	}
 
+	text := fmt.Sprintf("backup %d is intact: the catalog and %s\n", number, plural(record.Images, "image"))
+	if len(problems) > 0 {
+		text = ""
+		err = fmt.Errorf("backup %d is damaged; if the farm still works, "+
+			"delete the damaged blobs and run p2pctl backup again", number)
+	}
+	for _, problem := range problems {
+		text += printable(problem) + "\n"
+	}
+
+	result := backupList{header, []listedBackup{{number, record.BackupSummary, problems}}}
+	return cmp.Or(a.print(result, text+omissionsText(record.BackupSummary)), err, degradedIf(len(record.Missing) > 0))
+}
+
+func (a *app) restore(ctx context.Context, d *backupdir.Dir, number int) error {
 	stop := a.progress("restoring", nil)
-	report, err := a.client.RestoreCatalog(ctx, opts)
+	r, err := d.Restore(ctx, a.client, number)
 	stop()
-	if apiErr, ok := errors.AsType[*adminapi.Error](err); ok && apiErr.Status == http.StatusConflict {
-		return fmt.Errorf("%w; use --force to replace the catalog and discard its images, pins and users", err)
+
+	advice := fmt.Sprintf("to replace the farm's catalog with the backup, run p2pctl catalog restore %s, "+
+		"and then repeat this command", d.CatalogFile(number))
+	if response, ok := errors.AsType[*adminapi.Error](err); ok {
+		if response.Status == http.StatusConflict || response.Code == adminapi.CodeNotReady {
+			return fmt.Errorf("%w; %s", err, advice)
+		}
 	}
 	if err != nil {
 		return err
 	}
 
-	return a.print(report, restoreText(report))
+	if r.Unrelated {
+		err = fmt.Errorf("the backup's users, pins and tags were not restored, "+
+			"because the farm has its own, unrelated catalog; %s", advice)
+	}
+	return cmp.Or(a.print(r, recoveryText(r, number)), err, degradedIf(len(r.Lost) > 0))
 }
 
-func restoreText(r adminapi.RestoreReport) string {
+func recoveryText(r adminapi.Recovery, number int) string {
 	var out strings.Builder
-	fmt.Fprintf(&out, "restored %s and %s from %s\n",
-		plural(r.Manifests, "manifest"), plural(r.Tags, "tag"), printable(r.Source))
-	if !r.LastChange.IsZero() {
-		fmt.Fprintf(&out, "the restored catalog was last changed at %s\n", r.LastChange.Format(time.RFC3339))
+	if r.Catalog == nil {
+		out.WriteString("the farm has a catalog, which was not changed\n")
+	} else {
+		catalog := *r.Catalog
+		catalog.Source = fmt.Sprint("backup ", number)
+		out.WriteString(restoreText(catalog) + "\n")
 	}
 
-	if r.Damage != "" {
-		fmt.Fprintf(&out, "warning: %s\n", printable(r.Damage))
-		fmt.Fprintf(&out, "unreadable log entries skipped: %d\n", r.Skipped)
-		out.WriteString("Some changes may be missing from the restored catalog, so check the users, their " +
-			"permissions and the pins.\n")
+	fmt.Fprintf(&out, "restored the content of %s\n", plural(r.Images, "image"))
+	for _, name := range r.Damaged {
+		fmt.Fprintf(&out, "skipped %s, which is damaged\n", printable(name))
 	}
-
-	if len(r.Users)+len(r.Pins) == 0 {
-		return out.String() + "the restored catalog has no users and no pins\n"
+	for _, image := range r.Blocked {
+		fmt.Fprintf(&out, "skipped %s, which is blocked\n", image)
 	}
-
-	out.WriteString("\nReview the restored users and pins:\n")
-	for _, user := range r.Users {
-		fmt.Fprintf(&out, "  user %s\n", printable(user))
+	for _, image := range r.Lost {
+		fmt.Fprintf(&out, "still lost: %s\n", image)
 	}
-	for _, pin := range r.Pins {
-		if slices.Contains(r.PublicPins, pin) {
-			pin += " (public)"
-		}
-		fmt.Fprintf(&out, "  pin  %s\n", printable(pin))
+	if len(r.Lost)+len(r.Blocked) > 0 {
+		out.WriteString("Push or import the lost images again, or remove them and any blocked images " +
+			"with p2pctl image rm.\n")
 	}
 	return out.String()
-}
-
-// openBackup opens a regular file, or stdin if file is "-". The caller closes the result.
-func openBackup(file string) (io.ReadCloser, error) {
-	if file == "-" {
-		return io.NopCloser(os.Stdin), nil
-	}
-
-	info, err := os.Stat(file)
-	if err != nil {
-		return nil, fmt.Errorf("restore: %w", err)
-	}
-	if !info.Mode().IsRegular() {
-		return nil, fmt.Errorf("cannot restore from %s: not a regular file", file)
-	}
-
-	f, err := os.Open(file)
-	if err != nil {
-		return nil, fmt.Errorf("restore: %w", err)
-	}
-	return f, nil
 }

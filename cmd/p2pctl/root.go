@@ -80,7 +80,8 @@ func addCommands(a *app, root *cobra.Command) {
 	section("Monitor the farm", newStatus(a), newPulls(a), newDoctor(a))
 	section("Set up hosts", newSetup(a), newInit(a), newJoin(a), newConfig(a))
 	section("Deploy and manage images", newWarm(a), newUnkeep(a), newPin(a), newUnpin(a), newRollback(a), newImage(a))
-	section("Administer the farm", newNode(a), newCatalog(a), newToken(a), newUser(a), newCA(a))
+	section("Administer the farm", newNode(a), newBackup(a), newRestore(a), newCatalog(a), newToken(a),
+		newUser(a), newCA(a))
 
 	const other = "Other commands"
 	section(other, newVersion(a))

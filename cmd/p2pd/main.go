@@ -121,7 +121,7 @@ func newCommand(stdout, stderr io.Writer) *cobra.Command {
 	cmd.SetFlagErrorFunc(func(_ *cobra.Command, err error) error { return fmt.Errorf("%w: %w", err, errUsage) })
 	config.AddFlags(cmd.Flags())
 	helptext.HideBooleanValues(cmd)
-	cmd.AddCommand(newCheck(stdout), newReserve(), newProxy(stderr))
+	cmd.AddCommand(newCheck(stdout), newBackupDir(stdout), newReserve(), newProxy(stderr))
 	return cmd
 }
 

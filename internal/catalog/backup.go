@@ -40,18 +40,25 @@ func hasSetAside(cfg Config) bool {
 // backup includes every write acknowledged before the call. Backup returns ErrNoQuorum if there is no leader, and
 // oci.ErrDenied if this node is an agent.
 func (c *Catalog) Backup(ctx context.Context, w io.Writer) error {
+	v, err := c.Snapshot(ctx)
+	if err == nil {
+		_, err = v.WriteTo(w)
+	}
+	return err
+}
+
+// Snapshot returns the content that Backup would write, and the same errors.
+func (c *Catalog) Snapshot(ctx context.Context) (View, error) {
 	r, err := c.awaitCatchUp(ctx)
 	if err != nil {
-		return err
+		return View{}, err
 	}
 
 	var attachment []byte
 	if c.deps.Attachment != nil {
 		attachment = c.deps.Attachment()
 	}
-
-	_, err = r.machine.View().BackupOf(r.catalog, attachment).WriteTo(w)
-	return err
+	return r.machine.View().BackupOf(r.catalog, attachment), nil
 }
 
 // Latest returns a view of the catalog that includes every write acknowledged before the call. It returns the same

@@ -26,6 +26,8 @@ var (
 	// permissions. That replica may be the newest.
 	ErrUnreadableReplica = errors.New("cannot read its replica, which may be intact: " +
 		"run `p2pctl status` for details, or use --force to restore anyway")
+	// ErrNotEmpty means that RestoreOptions.IfEmpty is set, and that a server has a replica with user data.
+	ErrNotEmpty = errors.New("a server has a catalog with user data")
 	// ErrNothingToRestore means that no reachable server has a catalog, so recovery requires a backup.
 	ErrNothingToRestore = errors.New(
 		"no reachable server has a catalog to restore from: specify a backup file, or use --empty")
@@ -39,6 +41,12 @@ type RestoreOptions struct {
 	Empty    bool      // start without content
 	Force    bool      // replace the catalog even if it has a quorum and user data
 	Settings []Setting // written to the new catalog before it starts
+	// IfEmpty restores only if the servers have formed a catalog, and none of their replicas may have user data. It
+	// protects a catalog that has merely lost its quorum, or that this server has not found yet.
+	IfEmpty bool
+	// DropUnused omits the blobs of Backup that no manifest references. They would count as lost unless they are
+	// restored too.
+	DropUnused bool
 	// CheckUndo, if set, is called for each later version of the backup's catalog that a server has, unless Force is
 	// true. If it returns an error, Restore makes no changes and returns that error.
 	CheckUndo func(backup, later View) error
@@ -56,8 +64,8 @@ type Restored struct {
 // replaces all existing catalogs. Every node switches to it, including nodes that reconnect later, and each server
 // keeps a backup of its old replica.
 //
-// Restore has made no changes if it returns ErrQuorum, ErrHolderUnreachable, ErrUnreadableReplica, ErrNothingToRestore
-// or ErrSnapshotInvalid. On an agent, it does nothing and returns oci.ErrDenied.
+// Restore has made no changes if it returns ErrQuorum, ErrHolderUnreachable, ErrUnreadableReplica, ErrNothingToRestore,
+// ErrNotEmpty or ErrSnapshotInvalid. On an agent, it does nothing and returns oci.ErrDenied.
 func (c *Catalog) Restore(ctx context.Context, o RestoreOptions) (Restored, error) {
 	if !c.cfg.Server {
 		return Restored{}, errAgent
@@ -65,6 +73,12 @@ func (c *Catalog) Restore(ctx context.Context, o RestoreOptions) (Restored, erro
 
 	replies := c.members.helloAll(ctx, c.serversToPoll(true))
 	replies[c.cfg.Node] = c.hello()
+	if o.IfEmpty {
+		if err := c.checkEmpty(replies); err != nil {
+			return Restored{}, err
+		}
+	}
+
 	inUse := c.checkUnused(ctx, o, replies)
 	if inUse != nil && o.Backup == nil {
 		return Restored{}, inUse
@@ -117,6 +131,24 @@ func (c *Catalog) Restore(ctx context.Context, o RestoreOptions) (Restored, erro
 	return from, nil
 }
 
+// checkEmpty implements RestoreOptions.IfEmpty. It returns ErrNotEmpty, or ErrNoQuorum while there is no catalog yet.
+func (c *Catalog) checkEmpty(replies map[string]*catalogpb.HelloReply) error {
+	for _, reply := range replies {
+		if reply.GetWritten() || isUnreadable(reply) {
+			return ErrNotEmpty
+		}
+	}
+	if s := c.Status(); s.State == WaitingForCatalog {
+		return fmt.Errorf("%w: %s", ErrNoQuorum, s.Problem)
+	}
+	return nil
+}
+
+// isUnreadable reports whether reply describes a replica of which nothing could be read.
+func isUnreadable(reply *catalogpb.HelloReply) bool {
+	return reply.GetProblem() != "" && reply.GetLast() == 0
+}
+
 // checkUnused returns ErrHolderUnreachable or ErrQuorum if the current catalog may still be in use, unless o.Force is
 // set.
 func (c *Catalog) checkUnused(ctx context.Context, o RestoreOptions, replies map[string]*catalogpb.HelloReply) error {
@@ -144,14 +176,12 @@ func (c *Catalog) laterVersions(
 		return nil
 	}
 
-	ancestors := backup.Replaced()
-	isAncestor := func(id string) bool { return slices.Contains(ancestors, id) }
 	for _, setAside := range []bool{false, true} {
 		own, err := c.contentFor(ctx, RestoreOptions{SetAside: setAside, Force: true}, replies)
 		if err != nil || own.Content.Time().Before(backup.Time()) {
 			continue
 		}
-		if slices.ContainsFunc(own.Content.Replaced(), isAncestor) {
+		if slices.ContainsFunc(own.Content.Replaced(), backup.HasReplaced) {
 			later = append(later, own.Content)
 		}
 	}
@@ -181,11 +211,14 @@ func (c *Catalog) contentFor(
 	}
 	if o.Backup != nil {
 		content, err := state.ReadSnapshot(o.Backup)
+		if err == nil && o.DropUnused {
+			content = content.WithoutUnusedLinks()
+		}
 		return Restored{Source: "the backup", Content: content}, err
 	}
 
 	for node, reply := range replies {
-		if reply.GetProblem() != "" && reply.GetLast() == 0 && !o.Force {
+		if isUnreadable(reply) && !o.Force {
 			return Restored{}, fmt.Errorf("server %s %w", c.members.nameOf(node), ErrUnreadableReplica)
 		}
 	}

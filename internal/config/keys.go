@@ -331,6 +331,19 @@ func (s *settings) keys() []Key { //nolint:funlen // a table
 		},
 
 		{
+			Path:  "backup.dir",
+			field: single(&n.BackupDir, "absolute path", optional(absolutePath)),
+			Help: "Directory to which the package's timer [backs up](offline.md#back-up-and-restore) the farm every " +
+				"day. Its parent must exist. Agents ignore this key.",
+		},
+		{
+			Path:  "backup.max_age",
+			field: single(&n.BackupMaxAge, "duration, or 0 to disable", zeroOrDurationAtLeast(time.Minute)),
+			Help: "Age at which a server reports the farm's last `p2pctl backup` as overdue. If it is 0 on all " +
+				"servers, a farm that was never backed up is not reported either.",
+		},
+
+		{
 			Path:  "cache.max_size",
 			Flag:  "cache-max-size",
 			field: shareField(&s.cacheMax),

@@ -8,6 +8,7 @@ import (
 	"net"
 	"net/netip"
 	"net/url"
+	"path/filepath"
 	"regexp"
 	"slices"
 	"strconv"
@@ -410,6 +411,13 @@ func imageName(text string) (string, error) {
 	anyRegistry := oci.Names{Default: dockerHub, IsSelf: func(string) bool { return true }}
 	if _, err := anyRegistry.Image(text); err != nil {
 		return "", errors.New("invalid image name: expected a name such as nginx:1 or ghcr.io/org/app:stable")
+	}
+	return text, nil
+}
+
+func absolutePath(text string) (string, error) {
+	if !filepath.IsAbs(text) {
+		return "", fmt.Errorf("%q is not an absolute path", text)
 	}
 	return text, nil
 }

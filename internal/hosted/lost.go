@@ -12,6 +12,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/pullonce/pullonce/internal/blobstore"
+	"github.com/pullonce/pullonce/internal/catalog"
 	"github.com/pullonce/pullonce/internal/imageapi"
 	"github.com/pullonce/pullonce/internal/oci"
 )
@@ -117,4 +118,25 @@ func (r *Registry) Repair(
 		return isMissing(image.Digest) ||
 			slices.ContainsFunc(v.Parts(r.StorageOf(image.Repository).Path, image.Digest), isMissing)
 	}), nil
+}
+
+// LostImages returns the latest catalog, and its images that have a file of which no live server has a copy. It does
+// not check the images in intact. It must be called on a server.
+func (r *Registry) LostImages(ctx context.Context, intact []oci.Image) (v catalog.View, lost []oci.Image, err error) {
+	if v, err = r.catalog.Latest(ctx); err != nil {
+		return v, nil, err
+	}
+
+	isIntact := map[oci.Image]bool{}
+	for _, image := range intact {
+		isIntact[image] = true
+	}
+
+	isLost := func(d oci.Digest) bool { return !r.replicas.HasCopy(ctx, d) }
+	for _, image := range r.Contents(v) {
+		if !isIntact[image] && slices.ContainsFunc(v.Parts(r.StorageOf(image.Repository).Path, image.Digest), isLost) {
+			lost = append(lost, image)
+		}
+	}
+	return v, lost, ctx.Err()
 }

@@ -46,6 +46,11 @@ func (c Images) Source(ctx context.Context, repo oci.Repository, d oci.Digest) o
 	return c.m.backendFor(ctx, record.DigestKey(repo, d)).repository()
 }
 
+// IsBlocked reports whether the farm blocks the manifest or blob d in repo.
+func (c Images) IsBlocked(repo oci.Repository, d oci.Digest) bool {
+	return c.m.CheckBlocked(repo, d) != nil
+}
+
 // ImportedTag returns the most recently imported digest for an upstream tag, or the zero digest if there is none.
 func (c Images) ImportedTag(ctx context.Context, repo oci.Repository, tag string) (d oci.Digest) {
 	if src, ok := c.m.backendFor(ctx, record.ManifestKey(repo, oci.Reference{Tag: tag}, nil)).(importBackend); ok {

@@ -277,7 +277,7 @@ func (o *Operator) removeImport(ctx context.Context, p *imagePlan, image oci.Ima
 // Export reads the manifests of the images that q selects, and returns an archive that is ready to be written. Pinned
 // tags are exported at their pinned digests.
 func (o *Operator) Export(ctx context.Context, q imageapi.Export) (*archive.Export, error) {
-	x := &archive.Export{Images: o.deps.Images, Registry: o.deps.Hosted, Resolve: o.current}
+	x := o.newExport()
 	if q.Hosted || q.Imported {
 		x.HasAccessControl = o.hasAccessControl(ctx)
 		return x, o.exportAll(ctx, x, q)
@@ -309,6 +309,10 @@ func (o *Operator) Export(ctx context.Context, q imageapi.Export) (*archive.Expo
 	}
 
 	return x, nil
+}
+
+func (o *Operator) newExport() *archive.Export {
+	return &archive.Export{Images: o.deps.Images, Registry: o.deps.Hosted, Resolve: o.current}
 }
 
 // exportAll adds all hosted or all imported images to x.

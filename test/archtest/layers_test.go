@@ -36,7 +36,7 @@ var layers = [][]string{
 	{"internal/mirror", "internal/hosted"},
 	{"internal/rollout", "internal/faststart", "registryapi"},
 	{"internal/hosted/pushapi", "internal/admin/adminapi"},
-	{"internal/admin/adminclient", "internal/admin/health"},
+	{"internal/admin/adminclient", "internal/admin/health", "internal/admin/backupdir"},
 	{"internal/admin/adminserver"},
 	{"internal/admin/monitor", "internal/admin/dashboard"},
 	{"node", "internal/admin/doctor"},

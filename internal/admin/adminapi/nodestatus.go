@@ -274,6 +274,8 @@ type Hosted struct {
 	NoSpace bool `json:"no_space,omitempty"`
 	Uploads int  `json:"uploads"` // uploads in progress
 	Copies  int  `json:"copies"`  // the number of replicas that each blob should have
+
+	Backup *Backup `json:"backup,omitempty"` // nil on an agent
 }
 
 // NodeResponse is the response from /v1/node.

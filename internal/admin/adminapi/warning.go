@@ -48,6 +48,7 @@ const (
 	WarnEngine           = "engine"            // a member's engine bypasses the node or has another problem
 	WarnTag              = "tag"               // an engine has a different digest for a pinned tag
 	WarnPin              = "pin"               // a pin expires soon
+	WarnBackup           = "backup"            // the backup is overdue, or there has never been one
 	WarnImageSpace       = "image_space"       // a server has no space for a pinned or running image
 )
 

@@ -37,19 +37,68 @@ func (c *Client) open(ctx context.Context, method, path string, data io.Reader, 
 	return res, nil
 }
 
+// openArchive requests a tar file. The caller closes the response body.
+func (c *Client) openArchive(ctx context.Context, path string, request any) (*http.Response, error) {
+	body, err := json.Marshal(request)
+	if err = errors.Join(err, c.RequireSocket()); err != nil {
+		return nil, err
+	}
+
+	res, err := c.open(ctx, http.MethodPost, path, bytes.NewReader(body), int64(len(body)))
+	if err != nil {
+		return nil, cmp.Or(ctx.Err(), err)
+	}
+	return res, nil
+}
+
+// archiveError returns the error with which the node ended a tar file. The body must have been read to its end.
+func archiveError(res *http.Response) error {
+	result := res.Trailer.Get(adminapi.ResultTrailer)
+	if result == adminapi.ExportComplete {
+		return nil
+	}
+	reason, _ := strconv.Unquote(result)
+	return fmt.Errorf("the archive is incomplete: %s", reason)
+}
+
+// BackUp requests a backup, and passes its tar file to read. It sets no timeout. After an error, the file may have been
+// incomplete.
+func (c *Client) BackUp(ctx context.Context, q imageapi.BackupRequest, read func(io.Reader) error) error {
+	res, err := c.openArchive(ctx, "/v1/backup", q)
+	if err != nil {
+		return err
+	}
+	defer func() { _ = res.Body.Close() }()
+
+	if err = read(res.Body); err == nil {
+		_, err = io.Copy(io.Discard, res.Body)
+	}
+	hasTrailer := res.Trailer.Get(adminapi.ResultTrailer) != ""
+	if err != nil && !hasTrailer {
+		return err
+	}
+	return cmp.Or(archiveError(res), err) // the node's error explains why the file is truncated
+}
+
+// RecordBackup records in the catalog that a complete backup has just been stored.
+func (c *Client) RecordBackup(ctx context.Context) error {
+	_, err := post[adminapi.Document](ctx, c, "/v1/backup/record", nil, 0)
+	return err
+}
+
+// Restore sends a tar file with a backup's catalog and blobs to the node. It sets no timeout.
+func (c *Client) Restore(ctx context.Context, backup io.Reader) (adminapi.Recovery, error) {
+	return post[adminapi.Recovery](ctx, c, "/v1/restore", backup, -1)
+}
+
 // ExportImages writes an archive of the images selected by q to w. It sets no timeout. After an error, w may contain a
 // partial, invalid archive.
 func (c *Client) ExportImages(
 	ctx context.Context, q imageapi.Export, w io.Writer,
 ) (summary imageapi.Exported, err error) {
-	body, err := json.Marshal(q)
-	if err = errors.Join(err, c.RequireSocket()); err != nil {
-		return summary, err
-	}
-
-	res, err := c.open(ctx, http.MethodPost, "/v1/images/export", bytes.NewReader(body), int64(len(body)))
+	res, err := c.openArchive(ctx, "/v1/images/export", q)
 	if err != nil {
-		return summary, cmp.Or(ctx.Err(), err)
+		return summary, err
 	}
 	defer func() { _ = res.Body.Close() }()
 
@@ -63,9 +112,8 @@ func (c *Client) ExportImages(
 	if err != nil {
 		return summary, fmt.Errorf("export interrupted after %d bytes: %w", n, err)
 	}
-	if result := res.Trailer.Get(adminapi.ResultTrailer); result != adminapi.ExportComplete {
-		reason, _ := strconv.Unquote(result)
-		return summary, fmt.Errorf("the archive is incomplete: %s", reason)
+	if err := archiveError(res); err != nil {
+		return summary, err
 	}
 
 	if omitted, _ := strconv.Atoi(res.Trailer.Get(adminapi.OmittedTrailer)); omitted > 0 {

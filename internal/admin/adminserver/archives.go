@@ -28,8 +28,7 @@ type Archive interface {
 	Write(ctx context.Context, w io.Writer) error
 }
 
-// exportImages streams a tar archive of the requested images. The HTTP status is sent before the outcome is known, so a
-// trailer indicates whether the archive is complete.
+// exportImages streams a tar archive of the requested images.
 func (h *Handler) exportImages(w http.ResponseWriter, r *http.Request) error {
 	clearWriteTimeout(w)
 	var q imageapi.Export
@@ -45,27 +44,34 @@ func (h *Handler) exportImages(w http.ResponseWriter, r *http.Request) error {
 	}
 
 	summary := archive.Summary()
-	w.Header().Set("Content-Type", "application/x-tar")
-	w.Header().Set("Trailer", adminapi.ResultTrailer+", "+adminapi.OmittedTrailer)
+	w.Header().Set("Trailer", adminapi.OmittedTrailer)
 	w.Header().Set(adminapi.ImagesHeader, strconv.Itoa(summary.Images))
 	for _, warning := range summary.Warnings {
 		w.Header().Add(adminapi.WarningHeader, strconv.QuoteToASCII(adminapi.Truncate(warning)))
 	}
-	w.WriteHeader(http.StatusOK)
 
-	result := adminapi.ExportComplete
-	if err = archive.Write(r.Context(), w); err != nil {
-		result = strconv.QuoteToASCII(adminapi.Truncate(err.Error()))
-	}
-	h.audit(r, audited, err)
-	w.Header().Set(adminapi.ResultTrailer, result)
+	h.audit(r, audited, streamArchive(w, r, archive.Write))
 	w.Header().Set(adminapi.OmittedTrailer, strconv.Itoa(summary.Images-archive.Summary().Images))
 	return nil
 }
 
-func (h *Handler) importImages(w http.ResponseWriter, r *http.Request) error {
-	clearWriteTimeout(w)
+// streamArchive responds with the tar file that write produces, and returns the error from write. The HTTP status is
+// sent before the outcome is known, so a trailer indicates whether the archive is complete.
+func streamArchive(w http.ResponseWriter, r *http.Request, write func(context.Context, io.Writer) error) error {
+	w.Header().Set("Content-Type", "application/x-tar")
+	w.Header().Add("Trailer", adminapi.ResultTrailer)
+	w.WriteHeader(http.StatusOK)
 
+	result := adminapi.ExportComplete
+	err := write(r.Context(), w)
+	if err != nil {
+		result = strconv.QuoteToASCII(adminapi.Truncate(err.Error()))
+	}
+	w.Header().Set(adminapi.ResultTrailer, result)
+	return err
+}
+
+func (h *Handler) importImages(w http.ResponseWriter, r *http.Request) error {
 	partial, err := boolParam(r, "partial")
 	if err != nil {
 		return err
@@ -80,16 +86,27 @@ func (h *Handler) importImages(w http.ResponseWriter, r *http.Request) error {
 	}
 	options := imageapi.Import{Name: r.URL.Query().Get("name"), Partial: partial, Replace: replace, Repair: repair}
 
+	h.receiveArchive(w, r, func() (adminapi.Response, error) {
+		result, err := h.node.ImportImages(r.Context(), options, r.Body)
+		response := &imageResponse{Result: result}
+		h.audit(r, response, err)
+
+		if errors.Is(err, adminapi.ErrRefused) && len(result.Replaced) > 0 { // toError would truncate the listed tags
+			err = newError(http.StatusConflict, codeRefused, err.Error())
+		}
+		return response, err
+	})
+	return nil
+}
+
+// receiveArchive responds with the result of read, which may stop reading the request body at any point.
+func (h *Handler) receiveArchive(w http.ResponseWriter, r *http.Request, read func() (adminapi.Response, error)) {
+	clearWriteTimeout(w)
 	conn := http.NewResponseController(w)
 	_ = conn.EnableFullDuplex() // not supported by test recorders
-	result, err := h.node.ImportImages(r.Context(), options, r.Body)
-	response := &imageResponse{Result: result}
-	h.audit(r, response, err)
+	response, err := read()
 
 	w.Header().Set("Connection", "close")
-	if errors.Is(err, adminapi.ErrRefused) && len(result.Replaced) > 0 { // toError would truncate the listed tags
-		err = newError(http.StatusConflict, codeRefused, err.Error())
-	}
 	if err != nil {
 		h.respondError(w, r, h.changeError(r, err))
 	} else {
@@ -100,5 +117,4 @@ func (h *Handler) importImages(w http.ResponseWriter, r *http.Request) error {
 	// stops sending once it has read the response.
 	_ = conn.Flush()
 	_, _ = io.Copy(io.Discard, r.Body)
-	return nil
 }

@@ -21,6 +21,7 @@ type Backend interface {
 	Maintenance
 	Images
 	Archives
+	Backups
 	Layers
 	Pulls
 	Prober

@@ -24,7 +24,7 @@ const (
 	codeNoFarm         = "no_farm"
 	codeNoQuorum       = "no_quorum"
 	codeNoSuchEndpoint = "no_such_endpoint"
-	codeNotReady       = "not_ready"
+	codeNotReady       = adminapi.CodeNotReady
 	codeQuorum         = "has_quorum"
 	codeNotServer      = "not_server"
 	codeRefused        = "refused"
@@ -52,6 +52,7 @@ var backendErrors = []struct {
 	status int
 	code   string
 }{
+	{adminapi.ErrNotReady, http.StatusServiceUnavailable, codeNotReady},
 	{adminapi.ErrNoQuorum, http.StatusServiceUnavailable, codeNoQuorum},
 	{adminapi.ErrHasQuorum, http.StatusConflict, codeQuorum},
 	{adminapi.ErrBadBackup, http.StatusBadRequest, codeBadBackup},

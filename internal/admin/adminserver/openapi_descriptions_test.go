@@ -32,6 +32,14 @@ var descriptions = map[string]string{
 		"previously pointed to another digest. If the import would overwrite a pinned or hosted tag, it fails with " +
 		"status 409 unless you set replace=true. With repair=true, it only restores lost content.",
 
+	"POST /v1/backup": "The archive holds the blobs that the have field omits, followed by catalog.backup, " +
+		"backup.json and index.json. Discard any blob that does not match its digest, and check that the " +
+		"Pullonce-Result trailer is 'complete'.",
+
+	"POST /v1/restore": "The archive must begin with catalog.backup, whose modification time is the time of the " +
+		"backup, followed by blobs. The catalog is restored only if the farm has no user data. After the error " +
+		"not_ready, nothing has changed, and you can repeat the request.",
+
 	"POST /v1/images/warm": "The node responds without waiting for the layers to download.",
 
 	"POST /v1/images/progress": "If a host's error_permanent field is true, retrying will not help. During a " +

@@ -21,6 +21,8 @@ func (h *Handler) routes() map[string]endpoint {
 	socketOnly := func(serve serveFunc) endpoint { return endpoint{operatorOnly: true, serve: h.requireSocket(serve)} }
 	importImages := socketOnly(archives(h.importImages)).withParams("name", "partial", "replace", "repair").withBody()
 	importImages.unlimitedBody = true
+	restore := socketOnly(catalogChanges(h.restore)).withBody()
+	restore.unlimitedBody = true
 
 	routes := map[string]endpoint{
 		"GET /livez":  read(h.live),
@@ -37,6 +39,10 @@ func (h *Handler) routes() map[string]endpoint {
 		"GET /v1/catalog/backup":   {operatorOnly: true, serve: backups(h.backUpCatalog)},
 		"POST /v1/catalog/restore": h.change(catalogChanges, h.restoreCatalog).withParams("source", "force").withBody(),
 		"POST /v1/gc":              h.change(catalogChanges, h.collectGarbage).withParams("dry_run"),
+
+		"POST /v1/backup":        socketOnly(backups(h.backUp)).withBody(),
+		"POST /v1/backup/record": socketOnly(reply(h.recordBackup)),
+		"POST /v1/restore":       restore,
 
 		"GET /v1/trust/ca":             read(h.farmCA),
 		"POST /v1/trust/tokens":        h.change(h.changes, h.createToken).withParams("expires", "server"),

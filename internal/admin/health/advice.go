@@ -76,6 +76,7 @@ var warningKinds = [...]warningKind{
 	{adminapi.WarnTrust, "see `p2pctl node ls`"},
 	{adminapi.WarnRotation, "give each host its new token, and then run `p2pctl token finish` on a server"},
 	{adminapi.WarnAccess, "add a user with `p2pctl user add NAME`; pulls and pushes will then require a login"},
+	{adminapi.WarnBackup, "run `p2pctl backup DIR` on a server, and check why the scheduled backup fails"},
 	{adminapi.WarnPlacement, "set servers.nodeSelector in the chart's values"},
 	{adminapi.WarnRing, "check that the gossip.listen port is open for UDP and TCP"},
 }

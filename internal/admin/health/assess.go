@@ -79,6 +79,7 @@ func (s *assessment) assess() {
 	s.checkReleases()
 	s.checkCatalog()
 	s.checkHosted()
+	s.checkBackup()
 	s.checkUpstreams()
 	s.checkHostsWithoutEgress()
 	s.checkUpstreamNames()

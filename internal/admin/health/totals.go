@@ -66,6 +66,7 @@ func (s *assessment) hosted() *adminapi.Hosted {
 		sum.AnonymouslyWritable = sum.AnonymouslyWritable || n.Hosted.AnonymouslyWritable
 		sum.Repairing += n.Hosted.Repairing
 		sum.Uploads += n.Hosted.Uploads
+		sum.Backup = newerBackup(sum.Backup, n.Hosted.Backup)
 		sum.Copies = max(sum.Copies, n.Hosted.Copies)
 	}
 	return sum

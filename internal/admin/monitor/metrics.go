@@ -53,6 +53,14 @@ func (m *Monitor) Collect(ch chan<- prometheus.Metric) {
 	gauge("p2pd_pin_remaining_seconds", "Time until the next pin expires; NaN if no pin has an expiry time.", pinLeft,
 		nil)
 
+	lastBackup := math.NaN()
+	if s.Hosted != nil && s.Hosted.Backup != nil && !s.Hosted.Backup.Last.IsZero() {
+		lastBackup = float64(s.Hosted.Backup.Last.Unix())
+	}
+	gauge("p2pd_backup_last_success_timestamp_seconds",
+		"Unix time of the farm's last complete p2pctl backup; NaN on agents and before the first backup.",
+		lastBackup, nil)
+
 	for name, u := range s.Upstream.Upstreams {
 		labels := prometheus.Labels{"upstream": name}
 		gauge("p2pd_upstream_quota_pulls",

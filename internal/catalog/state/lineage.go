@@ -35,6 +35,22 @@ func isByUser(do Action) bool {
 // Replaced returns the IDs of the catalogs that this catalog or its predecessors replaced.
 func (v View) Replaced() []string { return strings.Fields(string(v.Setting(replacedSetting))) }
 
+// HasReplaced reports whether Replaced includes the given catalog ID.
+func (v View) HasReplaced(id string) bool { return slices.Contains(v.Replaced(), id) }
+
+// WithoutUnusedLinks returns a copy of v without the repository links that no manifest needs. v must be the result of
+// ReadSnapshot, and not yet be shared.
+func (v View) WithoutUnusedLinks() View {
+	next := *v.s
+	for l := range v.s.repoLinks.all() {
+		if l.uses == 0 {
+			_ = RemoveRepoLink{Repository: l.repository, Digest: l.digest}.apply(&next) // the link exists
+		}
+	}
+	next.seal()
+	return View{&next}
+}
+
 // Attachment returns the additional farm state stored in a backup (see BackupOf).
 func (v View) Attachment() []byte { return v.s.attachment }
 

@@ -31,6 +31,9 @@ const PinHistoryKeys = "pins/"
 // that it is not user data (see View.Written), so it has a prefix that every release treats as expendable.
 const CollectionKey = RunningKeys + "collection"
 
+// BackupKey is the key of the setting that records the last successful backup. Like CollectionKey, it is not user data.
+const BackupKey = RunningKeys + "backup"
+
 // PinRecordKeys is the key prefix for what was known when each pin was set. Keys have the form "pinned/REPOSITORY:TAG".
 const PinRecordKeys = "pinned/"
 

@@ -127,10 +127,7 @@ func (x *Export) add(ctx context.Context, e exported, choose func([]byte) ([]oci
 		e.files = append(e.files, x.files[f.digest])
 	}
 
-	e.entry = t.entry(e.image)
-	if x.HasAccessControl && x.Registry.Hosts(e.image.Repository) {
-		e.entry.Annotations.Private = "true"
-	}
+	e.entry = x.entryOf(t, e.image)
 	x.named[e.image] = true
 	x.exported = append(x.exported, e)
 	return manifests, nil
@@ -147,14 +144,17 @@ func (x *Export) treeOf(
 	return t, x.walk(ctx, t, image.Digest, choose, 0)
 }
 
-// entry returns the index.json entry for t, with the given image name.
-func (t *tree) entry(image oci.Image) entry {
+// entryOf returns the index.json entry for t, with the given image name.
+func (x *Export) entryOf(t *tree, image oci.Image) entry {
 	e := entry{MediaType: t.files[0].mediaType, Digest: image.Digest, Size: t.files[0].size}
 	e.Annotations.Ref = image.String()
 	e.Annotations.Omitted = strings.Join(t.omitted, ",")
 	if image.Tag != "" {
 		e.Annotations.Ref = image.ByTag().String()
 		e.Annotations.Name = image.ByTag().String()
+	}
+	if x.HasAccessControl && x.Registry.Hosts(image.Repository) {
+		e.Annotations.Private = "true"
 	}
 	return e
 }

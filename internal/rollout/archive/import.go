@@ -131,7 +131,7 @@ func Repair(ctx context.Context, registry *hosted.Registry, r io.Reader) ([]oci.
 // unchanged.
 func describeDamage(d oci.Digest, err error) error {
 	if _, damaged := errors.AsType[*oci.MismatchError](err); damaged {
-		return invalid("%s is damaged", blobPath(d))
+		return invalid("%s is damaged", oci.LayoutPath(d))
 	}
 	return err
 }
@@ -190,10 +190,10 @@ func (im *Import) checkEntries(ctx context.Context, entries []entry) error {
 func (im *Import) checkFile(d oci.Descriptor) error {
 	size, ok := im.sizes[d.Digest]
 	if !ok {
-		return fmt.Errorf("%w %s", errMissing, blobPath(d.Digest))
+		return fmt.Errorf("%w %s", errMissing, oci.LayoutPath(d.Digest))
 	}
 	if size != d.Size {
-		return fmt.Errorf("%s is %d bytes, but its descriptor specifies %d", blobPath(d.Digest), size, d.Size)
+		return fmt.Errorf("%s is %d bytes, but its descriptor specifies %d", oci.LayoutPath(d.Digest), size, d.Size)
 	}
 	return nil
 }

@@ -5,6 +5,8 @@
 // the archive is complete. Both stream blobs and keep only digests and names in memory. Neither is safe for concurrent
 // use.
 //
+// A [Backup] and a [Restore] transfer the same files together with the catalog.
+//
 // Package rollout resolves names and sets the tags and pins of imported images.
 package archive
 
@@ -25,12 +27,6 @@ import (
 
 	"github.com/pullonce/pullonce/internal/imageapi"
 	"github.com/pullonce/pullonce/internal/oci"
-)
-
-// Metadata files in a layout (OCI image specification, "Image Layout").
-const (
-	indexFile  = "index.json"
-	layoutFile = "oci-layout"
 )
 
 // These limits bound memory use during an import. They also apply to exports.
@@ -115,15 +111,6 @@ func partsOf(m oci.Manifest) (manifests, blobs []oci.Descriptor) {
 	return manifests, blobs
 }
 
-func blobPath(d oci.Digest) string { return "blobs/" + d.Algorithm() + "/" + d.Hex() }
-
-// blobAt is the inverse of blobPath. It returns false for other files.
-func blobAt(name string) (oci.Digest, bool) {
-	name, ok := strings.CutPrefix(name, "blobs/")
-	d, err := oci.ParseDigest(strings.Replace(name, "/", ":", 1))
-	return d, ok && err == nil
-}
-
 func invalid(format string, args ...any) error {
 	return fmt.Errorf("%w archive: %w", imageapi.ErrInvalid, fmt.Errorf(format, args...))
 }
@@ -160,36 +147,16 @@ func readLayout(packed io.Reader, store func(d oci.Digest, size int64, content i
 	defer func() { _ = r.Close() }()
 
 	var found *index
-	files := tar.NewReader(r)
-	for count := 0; ; count++ {
-		header, err := files.Next()
-		if errors.Is(err, io.EOF) {
-			break
+	err = eachFile(tar.NewReader(r), maxFiles, func(name string, size int64, content io.Reader) (err error) {
+		if d, isBlob := oci.ParseLayoutPath(name); isBlob {
+			err = store(d, size, content)
+		} else if name == oci.LayoutIndexFile {
+			found, err = readIndex(content, size)
 		}
-		if err != nil {
-			return nil, unreadable(err)
-		}
-
-		if count == maxFiles {
-			return nil, invalid("the archive contains more than %d files", maxFiles)
-		}
-		if header.Typeflag != tar.TypeReg {
-			continue
-		}
-
-		name := path.Clean(header.Name)
-		content := &checkedReader{Reader: files}
-		if d, isBlob := blobAt(name); isBlob {
-			err = store(d, header.Size, content)
-		} else if name == indexFile {
-			found, err = readIndex(content, header.Size)
-		}
-		if content.err != nil {
-			return nil, content.err
-		}
-		if err != nil {
-			return nil, err
-		}
+		return err
+	})
+	if err != nil {
+		return nil, err
 	}
 
 	if _, err := io.Copy(io.Discard, io.LimitReader(r, maxPadding)); err != nil { // verifies gzip's trailing checksum
@@ -199,10 +166,39 @@ func readLayout(packed io.Reader, store func(d oci.Digest, size int64, content i
 		return nil,
 			invalid("%s is missing, "+
 				"so the archive is incomplete or not an OCI layout (docker save needs Docker 25 or later)",
-				indexFile)
+				oci.LayoutIndexFile)
 	}
 
 	return found.Manifests, nil
+}
+
+// eachFile calls visit for each of the remaining regular files. It fails if there are more than limit entries.
+func eachFile(files *tar.Reader, limit int, visit func(name string, size int64, content io.Reader) error) error {
+	for count := 0; ; count++ {
+		header, err := files.Next()
+		if errors.Is(err, io.EOF) {
+			return nil
+		}
+		if err != nil {
+			return unreadable(err)
+		}
+
+		if count == limit {
+			return invalid("the archive contains more than %d files", limit)
+		}
+		if header.Typeflag != tar.TypeReg {
+			continue
+		}
+
+		content := &checkedReader{Reader: files}
+		err = visit(path.Clean(header.Name), header.Size, content)
+		if content.err != nil {
+			return content.err
+		}
+		if err != nil {
+			return err
+		}
+	}
 }
 
 // decompressed returns a reader that decompresses gzip or zstd data from r. It rejects xz and passes any other data
@@ -231,7 +227,7 @@ func decompressed(r io.Reader) (io.ReadCloser, error) {
 
 func readIndex(r io.Reader, size int64) (*index, error) {
 	if size > maxIndexBytes {
-		return nil, invalid("%s is larger than %d bytes", indexFile, maxIndexBytes)
+		return nil, invalid("%s is larger than %d bytes", oci.LayoutIndexFile, maxIndexBytes)
 	}
 
 	raw, err := io.ReadAll(r)
@@ -241,7 +237,7 @@ func readIndex(r io.Reader, size int64) (*index, error) {
 
 	found := &index{}
 	if err := json.Unmarshal(raw, found); err != nil {
-		return nil, invalid("%s: %w", indexFile, err)
+		return nil, invalid("%s: %w", oci.LayoutIndexFile, err)
 	}
 	return found, nil
 }

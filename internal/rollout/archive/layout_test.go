@@ -43,7 +43,7 @@ func discard(_ oci.Digest, _ int64, content io.Reader) error {
 // An oversized index is rejected based on its tar header, before its content is read.
 func TestReadLayoutRejectsOversizedIndex(t *testing.T) {
 	var head bytes.Buffer
-	if err := tar.NewWriter(&head).WriteHeader(fileHeader(indexFile, 1<<40)); err != nil {
+	if err := tar.NewWriter(&head).WriteHeader(fileHeader(oci.LayoutIndexFile, 1<<40)); err != nil {
 		t.Fatal(err)
 	}
 
@@ -59,7 +59,7 @@ func FuzzReadLayout(f *testing.F) {
 	} {
 		var seed bytes.Buffer
 		out := tar.NewWriter(&seed)
-		err := errors.Join(writeSmallFile(out, blobPath(d), nil), writeSmallFile(out, indexFile, []byte(index)),
+		err := errors.Join(writeSmallFile(out, oci.LayoutPath(d), nil), writeSmallFile(out, oci.LayoutIndexFile, []byte(index)),
 			out.Close())
 		if err != nil {
 			f.Fatal(err)
@@ -84,7 +84,7 @@ func TestReadLayoutAcceptsZstdAndRejectsXz(t *testing.T) {
 	var plain bytes.Buffer
 	out := tar.NewWriter(&plain)
 	encoder, err := zstd.NewWriter(nil)
-	if err := errors.Join(err, writeSmallFile(out, indexFile, []byte("{}")), out.Close()); err != nil {
+	if err := errors.Join(err, writeSmallFile(out, oci.LayoutIndexFile, []byte("{}")), out.Close()); err != nil {
 		t.Fatal(err)
 	}
 

@@ -9,6 +9,7 @@ import (
 
 	"github.com/pullonce/pullonce/internal/hosted"
 	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/internal/support/tarfile"
 )
 
 // Write writes the archive. index.json comes last, so that no tool mistakes the output of a failed Write for a complete
@@ -19,7 +20,7 @@ func (x *Export) Write(ctx context.Context, w io.Writer) error {
 	}
 
 	out := tar.NewWriter(w)
-	if err := writeSmallFile(out, layoutFile, []byte(`{"imageLayoutVersion":"1.0.0"}`)); err != nil {
+	if err := writeSmallFile(out, oci.LayoutFile, []byte(oci.LayoutVersion)); err != nil {
 		return err
 	}
 
@@ -39,7 +40,7 @@ func (x *Export) Write(ctx context.Context, w io.Writer) error {
 	if err != nil {
 		return err
 	}
-	if err := writeSmallFile(out, indexFile, names); err != nil {
+	if err := writeSmallFile(out, oci.LayoutIndexFile, names); err != nil {
 		return err
 	}
 	return out.Close()
@@ -51,7 +52,7 @@ func (x *Export) index() ([]byte, error) {
 	for _, e := range x.exported {
 		entries = append(entries, e.entry)
 	}
-	names, err := json.Marshal(index{SchemaVersion: 2, MediaType: oci.MediaTypeOCIIndex, Manifests: entries})
+	names, err := marshalIndex(entries)
 	if err != nil {
 		return nil, err
 	}
@@ -63,6 +64,10 @@ func (x *Export) index() ([]byte, error) {
 			oci.ErrTooLarge, len(entries), len(x.files))
 	}
 	return names, nil
+}
+
+func marshalIndex(entries []entry) ([]byte, error) {
+	return json.Marshal(index{SchemaVersion: 2, MediaType: oci.MediaTypeOCIIndex, Manifests: entries})
 }
 
 // writeImage writes those files of e that the archive lacks. It stops early if the image has been withdrawn. Later
@@ -78,7 +83,7 @@ func (x *Export) writeImage(ctx context.Context, out *tar.Writer, e exported) (i
 			continue
 		}
 
-		w := &lazyMember{out: out, header: fileHeader(blobPath(f.digest), f.size)}
+		w := &lazyMember{out: out, header: fileHeader(oci.LayoutPath(f.digest), f.size)}
 		err := x.writeFile(reading, w, e.source, f)
 		if err != nil && !w.hasBegun && e.isStored && x.isWithdrawn(ctx, e, f) {
 			return true, nil
@@ -129,6 +134,7 @@ type lazyMember struct {
 	out      *tar.Writer
 	header   *tar.Header
 	hasBegun bool
+	written  int64
 }
 
 func (m *lazyMember) begin() error {
@@ -144,7 +150,17 @@ func (m *lazyMember) Write(p []byte) (int, error) {
 	if err := m.begin(); err != nil {
 		return 0, err
 	}
-	return m.out.Write(p)
+	n, err := m.out.Write(p)
+	m.written += int64(n)
+	return n, err
+}
+
+// abandon fills the rest of the file with zeros, if it has begun. It returns the error of any earlier write.
+func (m *lazyMember) abandon() error {
+	if !m.hasBegun {
+		return nil
+	}
+	return tarfile.Pad(m.out, m.header.Size-m.written)
 }
 
 func fileHeader(name string, size int64) *tar.Header {
