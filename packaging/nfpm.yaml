@@ -32,6 +32,8 @@ contents:
   - {src: packaging/systemd/p2pd-setup.service, dst: /usr/lib/systemd/system/p2pd-setup.service}
   - {src: packaging/systemd/p2pd-setup.timer, dst: /usr/lib/systemd/system/p2pd-setup.timer}
   - {src: ../p2pd-setup.timer, dst: /usr/lib/systemd/system/timers.target.wants/p2pd-setup.timer, type: symlink}
+  - {src: packaging/systemd/p2pd-backup.service, dst: /usr/lib/systemd/system/p2pd-backup.service}
+  - {src: packaging/systemd/p2pd-backup.timer, dst: /usr/lib/systemd/system/p2pd-backup.timer}
   - {src: packaging/systemd/p2pd-hosts.service, dst: /usr/lib/systemd/system/p2pd-hosts.service}
   - {src: ../p2pd-hosts.service, dst: /usr/lib/systemd/system/multi-user.target.wants/p2pd-hosts.service, type: symlink}
   - {src: packaging/systemd/p2pd-proxy.service, dst: /usr/lib/systemd/system/p2pd-proxy.service}

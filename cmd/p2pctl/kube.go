@@ -31,7 +31,7 @@ const (
 // shell.
 func newKube(a *app) *cobra.Command {
 	group := newGroup("kube", "Internal commands for the Helm chart", "The Helm chart's pods run these commands.",
-		newKubePrepare(a), newKubeUntaint(a),
+		newKubePrepare(a), newKubePrepareBackup(a), newKubeUntaint(a),
 		&cobra.Command{
 			Use:   "tokens SERVER-SECRET AGENT-SECRET",
 			Short: "Generate the farm's tokens if their Secrets do not exist yet",

@@ -6,6 +6,7 @@ import (
 	"io/fs"
 	"net"
 	"os"
+	"slices"
 	"strings"
 	"syscall"
 	"time"
@@ -129,6 +130,27 @@ func endpointsOf(ctx context.Context, service string) (addresses []string, err e
 		return err
 	})
 	return addresses, err
+}
+
+// newKubePrepareBackup returns the command that lets the backup sidecar write to its hostPath directory. It leaves a
+// directory with files alone, which may belong to something else. It never fails, because the server must start anyway.
+func newKubePrepareBackup(a *app) *cobra.Command {
+	return &cobra.Command{
+		Use:   "prepare-backup DIR",
+		Short: "Make an empty directory accessible only to the p2pd user",
+		Args:  cobra.ExactArgs(1),
+		RunE: a.command(func(_ context.Context, args []string) error {
+			entries, err := os.ReadDir(args[0])
+			isFile := func(e fs.DirEntry) bool { return e.Name() != "lost+found" }
+			if err != nil || slices.ContainsFunc(entries, isFile) { // root cannot list it after the first start
+				return nil //nolint:nilerr // the sidecar reports an unusable directory
+			}
+			if err := chownToImageUser(args[0], 0o700); err != nil {
+				a.inform("backups may fail: %v", err)
+			}
+			return nil
+		}),
+	}
 }
 
 // chownToImageUser makes p2pd the owner of a hostPath directory. The kubelet creates such directories as root and does

@@ -37,6 +37,8 @@ tests:
       - {series: 'p2pd_warnings{job="p2pd", instance="bad", kind="engine"}', values: 1x60}
       - {series: 'p2pd_pin_remaining_seconds{job="p2pd", instance="good"}', values: 7300-60x60}
       - {series: 'p2pd_pin_remaining_seconds{job="p2pd", instance="bad"}', values: 4000-60x60}
+      - {series: 'p2pd_backup_overdue{job="p2pd", instance="good"}', values: 0x58 1 1}
+      - {series: 'p2pd_backup_overdue{job="p2pd", instance="bad"}', values: 1x60}
       - {series: 'p2pd_warnings{job="p2pd", instance="good", kind="image_space"}', values: 0x58 1 1}
       - {series: 'p2pd_warnings{job="p2pd", instance="bad", kind="image_space"}', values: 1x60}
       - {series: 'p2pd_warnings{job="p2pd", instance="good", kind="ring"}', values: 0x58 1 1}
@@ -63,6 +65,7 @@ tests:
           - {labels: '{alertname="PullonceEngineProblem", instance="bad"}', value: 1}
           - {labels: '{alertname="PulloncePinExpiringSoon", instance="bad"}', value: 1}
           - {labels: '{alertname="PullonceNoSpaceForImage", instance="bad"}', value: 1}
+          - {labels: '{alertname="PullonceBackupOverdue", instance="bad"}', value: 1}
           - {labels: '{alertname="PullonceRingsDiffer", instance="bad"}', value: 1}
           - {labels: '{alertname="PulloncePullsFail", instance="bad"}', value: 1}
 

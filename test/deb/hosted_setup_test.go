@@ -89,6 +89,8 @@ func TestJoinSetsUpHostedImages(t *testing.T) {
 		{"first push", func(t *testing.T) {
 			e.join("--hosted")
 			e.checkPushAndPull(t)
+			h.mustExit(0, "p2pctl status", "has never been backed up")
+			h.run("p2pctl backup /root/backups")
 			h.mustExit(0, "p2pctl status", "All is well")
 			h.mustPrint(listEngineFiles+" >/root/files && "+refreshNow+" && p2pctl setup --hosted", "0 files changed")
 			h.run(listEngineFiles + " | diff /root/files -")

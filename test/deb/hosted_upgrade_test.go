@@ -68,6 +68,7 @@ func TestUpgradeReportsPlainHTTPSettings(t *testing.T) {
 
 	h.run("p2pctl setup --hosted && systemctl restart p2pd")
 	e.checkPushAndPull(t)
+	h.run("p2pctl backup /root/backups")
 	h.mustExit(0, "p2pctl status", "All is well")
 
 	e.reboot() // cloud-init removes the operator's own line too

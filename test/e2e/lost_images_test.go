@@ -3,7 +3,6 @@
 package e2e
 
 import (
-	"bytes"
 	"context"
 	"fmt"
 	"os"
@@ -45,7 +44,7 @@ func lostImagesCommand(t *testing.T, step int, prefix string, values ...string) 
 }
 
 // This test follows "Lost images" in docs/runbook.md, after the only server has been replaced. Most tags are named
-// after the way in which they are recovered. Step 5 does not wait for hosted.gc_grace, which is at least ten minutes.
+// after the way in which they are recovered.
 func TestLostImagesRunbook(t *testing.T) {
 	t.Parallel()
 	systemtest.OnlyLong(t, "the tests in internal/hosted/farmtest cover lost images")
@@ -125,7 +124,7 @@ func TestLostImagesRunbook(t *testing.T) {
 	rollBack("rolled-back", "good-1", "faulty-1")
 	digests["saved"] = importImage("library/saved", 90)
 	importImage("library/saved", 91)
-	must(p2pctl(oldHost, "image", "export", "--hosted", "--imported", "--file", file("images.tar")))
+	must(p2pctl(oldHost, "backup", file("backups")))
 
 	// Only the catalog backup contains the following changes.
 	for _, tag := range []string{"cached", "docker", "crane", "same", "untagged"} {
@@ -150,9 +149,12 @@ func TestLostImagesRunbook(t *testing.T) {
 
 	must(step(1, "node rm", oldHost.Name()))
 
-	must(step(2, "image import", file("images.tar")))
-	must(step(2, "image export", app+":cached", file("cached.tar")))
-	must(step(2, "image import", file("cached.tar")))
+	if err := step(2, "backup", file("backups")); !strings.Contains(fmt.Sprint(err), "missing ") {
+		t.Errorf("backup of a farm with lost images = %v; want a list of the missing images", err)
+	}
+	if err := step(2, "restore", file("backups")); !strings.Contains(fmt.Sprint(err), "still lost: ") {
+		t.Errorf("restore with an outdated backup = %v; want a list of the lost images", err)
+	}
 
 	must(process.Poll(w.ctx, func(context.Context) error { // the catalog takes a moment to drop the old server
 		return push(agentHost, "new", "crane")
@@ -165,23 +167,16 @@ func TestLostImagesRunbook(t *testing.T) {
 	must(push(agentHost, "same", "same"))
 
 	// The two replaced images, the untagged image and the later import are still lost.
-	backup, err := os.ReadFile(file("images.tar"))
-	must(err)
-	for range 4 {
-		err := step(4, "image export", file("images.tar"))
-		lost := regexp.MustCompile(`\S+@sha256:[0-9a-f]{64}`).FindString(fmt.Sprint(err))
-		if lost == "" {
-			t.Fatalf("export with a lost image = %v; want an error that contains the image's name", err)
-		}
-		if now, _ := os.ReadFile(file("images.tar")); !bytes.Equal(now, backup) {
-			t.Fatal("the failed export changed the existing backup")
-		}
-		must(step(4, "image rm", lost))
+	report := fmt.Sprint(step(2, "restore", file("backups")))
+	lost := regexp.MustCompile(`still lost: (\S+)`).FindAllStringSubmatch(report, -1)
+	if len(lost) != 4 {
+		t.Fatalf("restore = %s; want 4 lost images", report)
 	}
-	must(step(4, "image export", file("images.tar")))
-	must(step(4, "image import", file("images.tar")))
-
-	must(step(5, "image prune"))
+	for _, image := range lost {
+		must(step(2, "image rm", image[1]))
+	}
+	must(step(2, "restore", file("backups")))
+	must(p2pctl(newHost, "image", "prune"))
 
 	must(crane(agentHost, "validate", "--remote", "127.0.0.1:5000/library/lost:1")) // from the upstream
 	agent.Kill()

@@ -61,6 +61,10 @@ func (w *world) perform(s step, before view) error {
 		_, err = w.server.Admin().ImportImages(w.t.Context(), imageapi.Import{Repair: true}, bytes.NewReader(w.archive))
 	case "restore":
 		w.restore(s)
+	case "save":
+		w.save()
+	case "recover":
+		w.recover()
 	case "readerrors":
 		w.failReads()
 	case "damage":
@@ -238,7 +242,7 @@ func (w *world) export() int {
 	return exported.Images
 }
 
-// restore follows the procedure in docs/offline.md.
+// restore recovers from two backup files, as docs/offline.md describes.
 func (w *world) restore(s step) {
 	var catalog bytes.Buffer
 	_, err := w.server.Admin().BackUpCatalog(w.t.Context(), &catalog)

@@ -18,6 +18,8 @@
 //  9. Read errors and repairable damage change nothing. Afterwards, an emptied agent can pull every stored image, and
 //     no replica of a damaged layer is still damaged.
 //
+// A recovery counts as a restore. A backup changes nothing, and leaves every backup in its directory intact.
+//
 // There are three exceptions, which the code marks with their letters:
 //
 //   - A: Deleting a tag, for example by removing its current image, ends the protection of its rollback target.
@@ -52,6 +54,8 @@
 //	backup             export all hosted and imported images
 //	repair             p2pctl image import --repair, with the last exported archive
 //	restore            back up the farm, and restore it into a new farm; add "replace" or "repair" for the import
+//	save               p2pctl backup, after a run that fails at a random point while a server crashes (backup_test.go)
+//	recover            save, lose all servers, and run p2pctl restore, which is interrupted at first
 //	readerrors         restart the servers while their disks return read errors for five seconds
 //	damage IMAGE       damage a different piece of a layer on each server, if it has enough pieces, and restart them
 //	damage … repair    damage the same piece everywhere, and repair it from a backup; implied with one server

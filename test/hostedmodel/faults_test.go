@@ -18,7 +18,7 @@ const (
 	repairTime = 20 * time.Second
 )
 
-func isFault(s step) bool { return s.verb == "readerrors" || s.verb == "damage" }
+func isFault(s step) bool { return s.verb == "readerrors" || s.verb == "damage" || s.verb == "save" }
 
 // failReads restarts all servers while their disks return read errors for five seconds.
 func (w *world) failReads() {

@@ -64,6 +64,7 @@ func without(names []string, name string) []string {
 
 // check checks all properties that apply to a step.
 func (w *world) check(s step, refusal error, before, after view) {
+	s = asRestore(s)
 	w.checkBlocks(after)
 	if isFault(s) { // property 9
 		w.checkSideEffects(step{}, nil, before, after)

@@ -123,6 +123,7 @@ func randomStory(seed uint64) []step {
 		slices.Reverse(last)
 	}
 	a.addFaults(seed)
+	a.addBackups(seed)
 	return append(a.story, last...)
 }
 

@@ -63,6 +63,7 @@ type world struct {
 	published []string                 // images on Docker Hub, oldest first
 	running   map[string]bool          // images that the agent's containers run
 	archive   []byte                   // the last export of all hosted and imported images
+	backups   backups
 }
 
 func startWorld(t *testing.T, seed uint64, story []step) *world {

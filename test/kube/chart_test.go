@@ -104,6 +104,21 @@ func TestChartOmitsDisruptionBudgetForOneServer(t *testing.T) {
 	}
 }
 
+func TestChartAddsBackupSidecarOnlyToServers(t *testing.T) {
+	for dir, want := range map[string]int{"": 0, "/mnt/backup": 1} {
+		out, err := helm(t, "template", chart, "--set", "servers.allowAnyNode=true,backup.dir="+dir)
+		must(t, err)
+		for _, text := range []string{
+			"[p2pctl, backup, /backup, --every=24h]", "[p2pctl, kube, prepare-backup, /backup]",
+			`{name: backup, hostPath: {path: "/mnt/backup"`, "dir: /mnt/backup\n",
+		} {
+			if got := strings.Count(out, text); got != want {
+				t.Errorf("with backup.dir=%s, the manifests contain %q %d times; want %d", dir, text, got, want)
+			}
+		}
+	}
+}
+
 func TestChartRejectsInvalidValues(t *testing.T) {
 	for values, want := range map[string]string{
 		"image.repository=": "/image/repository",

@@ -294,6 +294,7 @@ func (f *Farm) config(role token.Token) node.Config {
 		fmt.Sprintf("data_dir: %q", filepath.Join(dir, "data")),
 		"join: [" + joinName + "]",
 		"hosted: {anonymous_writes: true}",
+		"backup: {max_age: 0}",
 		fmt.Sprintf("upstreams: {docker.io: {ca_file: %q}}", f.HubCAFile()),
 	}
 	if servers := max(f.expect, len(f.Servers())+1); servers < 3 {

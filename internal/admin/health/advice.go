@@ -40,7 +40,8 @@ var warningKinds = [...]warningKind{
 	},
 	{
 		adminapi.WarnCatalogLost,
-		"run `p2pctl catalog restore [FILE]` on a server, or start empty with `p2pctl catalog restore --empty`",
+		"run `p2pctl restore DIR` or `p2pctl catalog restore [FILE]` on a server, " +
+			"or start empty with `p2pctl catalog restore --empty`",
 	},
 	{adminapi.WarnCatalogReplica, "do not delete that server's data, and do not stop any other server"},
 	{adminapi.WarnVersion, "upgrade the older hosts, one minor version at a time"},

@@ -53,13 +53,7 @@ func (m *Monitor) Collect(ch chan<- prometheus.Metric) {
 	gauge("p2pd_pin_remaining_seconds", "Time until the next pin expires; NaN if no pin has an expiry time.", pinLeft,
 		nil)
 
-	lastBackup := math.NaN()
-	if s.Hosted != nil && s.Hosted.Backup != nil && !s.Hosted.Backup.Last.IsZero() {
-		lastBackup = float64(s.Hosted.Backup.Last.Unix())
-	}
-	gauge("p2pd_backup_last_success_timestamp_seconds",
-		"Unix time of the farm's last complete p2pctl backup; NaN on agents and before the first backup.",
-		lastBackup, nil)
+	collectBackup(s.Hosted, gauge)
 
 	for name, u := range s.Upstream.Upstreams {
 		labels := prometheus.Labels{"upstream": name}
@@ -94,6 +88,26 @@ func (m *Monitor) Collect(ch chan<- prometheus.Metric) {
 				kinds[kind], prometheus.Labels{"kind": kind})
 		}
 	}
+}
+
+func collectBackup(h *adminapi.Hosted, gauge func(name, help string, value float64, labels prometheus.Labels)) {
+	var b adminapi.Backup
+	if h != nil && h.Backup != nil {
+		b = *h.Backup
+	}
+
+	last := math.NaN()
+	if !b.Last.IsZero() {
+		last = float64(b.Last.Unix())
+	}
+	gauge("p2pd_backup_last_success_timestamp_seconds",
+		"Unix time of the farm's last complete p2pctl backup; NaN on agents and before the first backup.", last, nil)
+
+	overdue := 0.0
+	if b.Overdue {
+		overdue = 1
+	}
+	gauge("p2pd_backup_overdue", "1 if no backup has succeeded within backup.max_age; always 0 on agents.", overdue, nil)
 }
 
 // orNaN converts n to a float64. A negative n means "unknown" and becomes NaN.

@@ -37,6 +37,11 @@ warm:
   # image. See docs/rollouts.md.
   keep: []
 
+backup:
+  # Directory on the servers' nodes, such as a network mount, to which a sidecar backs up the farm every day. If empty,
+  # there are no scheduled backups. See docs/kubernetes.md.
+  dir: ""
+
 containerd:
   # Whether to configure containerd automatically. If false, configure each engine to use
   # http://127.0.0.1:<agents.ports.registry> as its mirror.

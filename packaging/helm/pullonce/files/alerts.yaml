@@ -92,6 +92,13 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} does not have enough space for a pinned or running image"
           runbook_url: https://github.com/pullonce/pullonce/blob/main/docs/runbook.md#image_space
+      - alert: PullonceBackupOverdue
+        expr: p2pd_backup_overdue > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "The farm has had no successful backup within backup.max_age"
+          runbook_url: https://github.com/pullonce/pullonce/blob/main/docs/runbook.md#backup
       - alert: PullonceRingsDiffer
         expr: p2pd_warnings{kind="ring"} > 0
         for: 10m

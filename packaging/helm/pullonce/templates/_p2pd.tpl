@@ -29,6 +29,9 @@
 {{- if and $server ($.Values.warm).keep }}
 {{- $_ := set $config "warm" (dict "keep" $.Values.warm.keep) }}
 {{- end }}
+{{- if and $server ($.Values.backup).dir }}
+{{- $_ := set $config "backup" (dict "dir" $.Values.backup.dir) }}
+{{- end }}
 {{- if and (not $server) $.Values.p2pengine.fastStart }}
 {{- $_ := set $config "fast_start" (dict "expected" "yes" "exclude" (list $.Values.image.repository)) }}
 {{- end }}
@@ -51,6 +54,7 @@
 {{- $fastStart := and (not $server) $.Values.p2pengine.fastStart }}
 {{- $engine := and (not $server) $.Values.p2pengine.enabled (not $fastStart) }}
 {{- $exposed := and $server $.Values.registryService.enabled }}
+{{- $backup := and $server ($config.backup).dir }}
 {{- $containerd := $.Values.containerd }}
 {{- /* containerd's default config_path also includes Docker's directory, whose certificates a new hosts.toml would hide. */}}
 {{- $dockerCerts := and $setup (eq $containerd.hostsDir "/etc/containerd/certs.d") -}}
@@ -132,6 +136,15 @@ spec:
         - {name: config, mountPath: /etc/p2pd, readOnly: true}
         - {name: run, mountPath: /run/p2pd}
         - {name: data, mountPath: /var/lib/p2pd}
+    {{- if $backup }}
+    - name: prepare-backup
+      {{- include "pullonce.container" $ | nindent 6 }}
+      {{- include "pullonce.root" (list $ "CHOWN") | nindent 6 }}
+      {{- include "pullonce.smallResources" $ | nindent 6 }}
+      command: [p2pctl, kube, prepare-backup, /backup]
+      volumeMounts:
+        - {name: backup, mountPath: /backup}
+    {{- end }}
     {{- if $setup }}
     - name: setup
       {{- include "pullonce.container" $ | nindent 6 }}
@@ -280,6 +293,17 @@ spec:
         - {name: hosts, mountPath: {{ $containerd.hostsDir | quote }}, readOnly: true}
         - {name: storage, mountPath: /storage, readOnly: true, mountPropagation: HostToContainer}
     {{- end }}
+    {{- if $backup }}
+    # Only this container mounts the backups, so that a compromised p2pd cannot delete them.
+    - name: backup
+      {{- include "pullonce.container" $ | nindent 6 }}
+      {{- include "pullonce.unprivileged" $ | nindent 6 }}
+      {{- include "pullonce.smallResources" $ | nindent 6 }}
+      command: [p2pctl, backup, /backup, --every=24h]
+      volumeMounts:
+        - {name: run, mountPath: /run/p2pd, readOnly: true}
+        - {name: backup, mountPath: /backup}
+    {{- end }}
     {{- range $.Values.extraContainers }}
     - {{ toJson . }}
     {{- end }}
@@ -305,6 +329,9 @@ spec:
     {{- end }}
     {{- if not $claim }}
     - {name: data, hostPath: {path: {{ printf "%s/%s" $.Values.hostPath $role | quote }}, type: DirectoryOrCreate}}
+    {{- end }}
+    {{- if $backup }}
+    - {name: backup, hostPath: {path: {{ quote $backup }}, type: DirectoryOrCreate}}
     {{- end }}
     {{- if $engine }}
     - {name: storage, hostPath: {path: {{ $.Values.p2pengine.storageDir | quote }}, type: DirectoryOrCreate}}

@@ -19,6 +19,9 @@ pullonce_secret_files: {}
 # image. See docs/rollouts.md.
 pullonce_warm_keep: []
 
+# Directory to which each server backs up the farm every day. Its parent must exist. See docs/offline.md.
+pullonce_backup_dir: ""
+
 # The host's zone, such as a data center.
 pullonce_zone: ""
 

@@ -1,0 +1,2 @@
+// Package farmtest tests backups and restores on farms in virtual time.
+package farmtest
