@@ -23,6 +23,8 @@ const (
 	// switchTimeout limits each step of replacing the catalog. Nodes normally switch to it within ten seconds.
 	switchTimeout = 30 * time.Second
 	switchPoll    = 250 * time.Millisecond
+	// reconnectTime is how long surviving hosts may take to find a new server, and to tell it about their catalog.
+	reconnectTime = 15 * time.Second
 )
 
 // BackUp implements adminserver.Backups.
@@ -54,6 +56,10 @@ func (o adminBackend) Restore(ctx context.Context, backup io.Reader) (out admina
 	from, err := archive.StartRestore(backup)
 	if err != nil {
 		return out, err
+	}
+
+	if o.n.server && !o.n.catalog.IsWritten() && time.Since(o.n.started) < reconnectTime {
+		return out, notReady(errors.New("this server has just started, so other hosts may not have found it yet"))
 	}
 
 	// A client that disconnects must not interrupt the switch to the new catalog.
@@ -102,8 +108,11 @@ func (n *Node) awaitSwitch(ctx context.Context) {
 	defer cancel()
 
 	for sleep.For(ctx, switchPoll) == nil {
-		status := n.catalog.Status()
-		isLate := func(m member.Member) bool { return m.Alive() && m.WrittenCatalog != status.Catalog }
+		id, servers := n.catalog.ID(), n.catalog.Servers()
+		isLate := func(m member.Member) bool {
+			hasNoReplica := m.Server && !slices.Contains(servers, m.ID)
+			return m.Alive() && (m.WrittenCatalog != id || hasNoReplica)
+		}
 		if slices.ContainsFunc(n.gossip.Members(), isLate) {
 			continue
 		}

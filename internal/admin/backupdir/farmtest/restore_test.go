@@ -137,7 +137,6 @@ func TestRestoreDoesNotUndoNewerChanges(t *testing.T) {
 
 		s.NewTokens()
 		s.Nodes[0].ChangeToken(s.ServerToken)
-		s.Nodes[0].AwaitRestart()
 		if _, err := s.dir.Restore(t.Context(), s.server(), 1); err == nil ||
 			!strings.Contains(err.Error(), "would undo changes to: tag "+app+":2") {
 			t.Errorf("Restore() = %v; want a rejection that lists the newer tag", err)
