@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/pullonce/pullonce/internal/admin/adminapi"
+	"github.com/pullonce/pullonce/internal/audit"
 	"github.com/pullonce/pullonce/internal/catalog"
 	"github.com/pullonce/pullonce/internal/catalog/state"
 	"github.com/pullonce/pullonce/internal/farm/member"
@@ -27,6 +28,9 @@ const (
 	reconnectTime = 15 * time.Second
 )
 
+// wholeFarm is the target of an event about both parts of a backup.
+const wholeFarm = "the catalog and images"
+
 // BackUp implements adminserver.Backups.
 func (o adminBackend) BackUp(
 	ctx context.Context, q imageapi.BackupRequest,
@@ -35,7 +39,14 @@ func (o adminBackend) BackUp(
 	if err != nil {
 		return nil, o.backupError(err)
 	}
-	return b.Write, nil
+
+	return func(ctx context.Context, w io.Writer) error {
+		err := b.Write(ctx, w)
+		if err == nil {
+			o.Record(ctx, audit.New(ctx, audit.Backup).On(wholeFarm))
+		}
+		return err
+	}, nil
 }
 
 // RecordBackup implements adminserver.Backups.
@@ -69,7 +80,9 @@ func (o adminBackend) Restore(ctx context.Context, backup io.Reader) (out admina
 		Backup:     bytes.NewReader(from.Catalog),
 		IfEmpty:    true,
 		DropUnused: true,
-		Settings:   []catalog.Setting{hosted.BackupSetting(from.Time)},
+		Settings: []catalog.Setting{
+			hosted.BackupSetting(from.Time), restoreEvent(ctx, wholeFarm, adminapi.RestoreBackup),
+		},
 	})
 
 	switch {
@@ -85,6 +98,9 @@ func (o adminBackend) Restore(ctx context.Context, backup io.Reader) (out admina
 	}
 
 	out.Repaired, err = o.n.operator.Repair(ctx, from)
+	if err == nil && out.Catalog == nil { // a restored catalog already has the event
+		o.Record(ctx, audit.New(ctx, audit.Restore).On("images").Because("source: "+adminapi.RestoreBackup))
+	}
 	return out, o.imageError(err)
 }
 

@@ -9,6 +9,7 @@ import (
 
 	"github.com/pullonce/pullonce/internal/admin/adminapi"
 	"github.com/pullonce/pullonce/internal/admin/health"
+	"github.com/pullonce/pullonce/internal/audit"
 	"github.com/pullonce/pullonce/internal/auth/access"
 	"github.com/pullonce/pullonce/internal/catalog"
 	"github.com/pullonce/pullonce/internal/hosted"
@@ -60,7 +61,11 @@ func (o adminBackend) nodeCatalog(s catalog.Status) *adminapi.NodeCatalog {
 
 // BackUpCatalog writes a backup of the farm's catalog to w. On error, the caller must discard the output.
 func (o adminBackend) BackUpCatalog(ctx context.Context, w io.Writer) error {
-	return o.adminError(o.n.catalog.Backup(ctx, w))
+	if err := o.n.catalog.Backup(ctx, w); err != nil {
+		return o.adminError(err)
+	}
+	o.Record(ctx, audit.New(ctx, audit.Backup).On("the catalog"))
+	return nil
 }
 
 // RestoreCatalog implements adminserver.Catalog.
@@ -70,6 +75,7 @@ func (o adminBackend) RestoreCatalog(ctx context.Context, opts adminapi.Restore)
 		SetAside: opts.PreRotation,
 		Empty:    opts.Empty,
 		Force:    opts.Force,
+		Settings: []catalog.Setting{restoreEvent(ctx, "the catalog", sourceOf(opts))},
 	})
 	if undo, ok := errors.AsType[*adminapi.UndoError](err); ok && errors.Is(err, catalog.ErrQuorum) {
 		return report, fmt.Errorf("%w: %w", adminapi.ErrHasQuorum, undo)
@@ -108,6 +114,25 @@ func (o adminBackend) restoreCatalog(ctx context.Context, opts catalog.RestoreOp
 	}
 
 	return report, nil
+}
+
+// sourceOf returns the source parameter that selects opts.
+func sourceOf(opts adminapi.Restore) string {
+	switch {
+	case opts.Backup != nil:
+		return adminapi.RestoreBackup
+	case opts.PreRotation:
+		return adminapi.RestorePreRotation
+	case opts.Empty:
+		return adminapi.RestoreEmpty
+	}
+	return adminapi.RestoreNewest
+}
+
+// restoreEvent returns the setting that records a restore in the new catalog.
+func restoreEvent(ctx context.Context, target, source string) catalog.Setting {
+	put := catalog.PutEvent(audit.New(ctx, audit.Restore).On(target).Because("source: " + source))
+	return catalog.Setting{Key: put.Key, Value: put.Value}
 }
 
 // adminError maps catalog errors to admin API errors. Other errors are returned unchanged.

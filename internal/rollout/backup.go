@@ -7,7 +7,6 @@ import (
 
 	"github.com/pullonce/pullonce/internal/catalog"
 	"github.com/pullonce/pullonce/internal/imageapi"
-	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/internal/rollout/archive"
 )
 
@@ -22,7 +21,8 @@ func (o *Operator) BackUp(
 		return nil, err
 	}
 
-	related := func(ctx context.Context) (catalog.View, error) {
+	b := &archive.Backup{Export: *o.newExport(), Have: q.Have}
+	b.Snapshot = func(ctx context.Context) (catalog.View, error) {
 		v, err := snapshot(ctx)
 		if err == nil && len(q.Lineage) > 0 && !slices.ContainsFunc(q.Lineage, v.HasReplaced) {
 			err = fmt.Errorf("%w: the directory holds the backups of another catalog: "+
@@ -30,15 +30,11 @@ func (o *Operator) BackUp(
 		}
 		return v, err
 	}
-	if _, err := related(ctx); err != nil { // fail before the response begins
+	if err := b.Start(ctx); err != nil {
 		return nil, err
 	}
 
-	b := &archive.Backup{Export: *o.newExport(), Snapshot: related, Have: q.Have}
 	b.Export.HasAccessControl = o.hasAccessControl(ctx)
-	if b.Have == nil {
-		b.Have = map[oci.Digest]int64{}
-	}
 	return b, nil
 }
 

@@ -229,7 +229,7 @@ func (w *writer) commit(number int) (imageapi.BackupRecord, error) {
 		err = w.root.Rename(path.Join(newDir, oci.LayoutIndexFile), path.Join(tempDir, oci.LayoutIndexFile))
 	}
 	if err == nil {
-		err = w.syncDirs(append(blobDirs(), oci.LayoutBlobsDir, newDir, ".", "..")...)
+		err = w.syncDirs(append(blobDirs(), oci.LayoutBlobsDir, newDir, ".")...)
 	}
 	if err == nil {
 		err = w.root.Rename(newDir, dirOf(number))

@@ -29,6 +29,7 @@ import (
 	"github.com/pullonce/pullonce/internal/admin/adminapi"
 	"github.com/pullonce/pullonce/internal/imageapi"
 	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/internal/support/atomicfile"
 	"github.com/pullonce/pullonce/internal/support/sleep"
 )
 
@@ -70,9 +71,14 @@ func Open(ctx context.Context, dir string, notify func(reason string)) (*Dir, er
 // Create is like Open, but opens the directory for BackUp, and makes it private. It creates the directory, but not its
 // parent, which may be a missing mount. It rejects a directory with unrelated files.
 func Create(ctx context.Context, dir string, notify func(reason string)) (*Dir, error) {
-	if err := os.Mkdir(dir, 0o700); err != nil && !errors.Is(err, fs.ErrExist) {
+	err := os.Mkdir(dir, 0o700)
+	if err == nil {
+		err = atomicfile.SyncDir(filepath.Dir(filepath.Clean(dir)))
+	}
+	if err != nil && !errors.Is(err, fs.ErrExist) {
 		return nil, err
 	}
+
 	root, err := os.OpenRoot(dir)
 	if err != nil {
 		return nil, err

@@ -18,7 +18,8 @@ import (
 // maxPasses limits how often a backup reads the catalog.
 const maxPasses = 10
 
-// A Backup writes the catalog and the files of its images. Set the exported fields, and call Write once on a server.
+// A Backup writes the catalog and the files of its images. Set the exported fields, and call Start and then Write
+// once, on a server.
 //
 // Unlike an Export, it finds an image's files in the catalog instead of reading the manifests, so that an image costs
 // no I/O if the client already has it. It also keeps what is left of an incomplete image, because a restore takes the
@@ -31,6 +32,7 @@ type Backup struct {
 	// Have holds the sizes of the files that the client has. Write adds the files that it sends.
 	Have map[oci.Digest]int64
 
+	pass   *pass              // the current one
 	failed map[oci.Image]bool // files that could not be read, by repository and digest
 }
 
@@ -43,6 +45,15 @@ type pass struct {
 	hasNewFailure bool
 }
 
+// Start reads the catalog, so that the caller can report an error before any output.
+func (b *Backup) Start(ctx context.Context) error {
+	b.failed = map[oci.Image]bool{}
+	if b.Have == nil {
+		b.Have = map[oci.Digest]int64{}
+	}
+	return b.startPass(ctx)
+}
+
 // Write writes a tar file with the missing blobs, followed by the catalog, the record and index.json. A blob that does
 // not match its digest is a placeholder for a read that failed, and the client must discard it.
 //
@@ -52,17 +63,22 @@ type pass struct {
 func (b *Backup) Write(ctx context.Context, w io.Writer) error {
 	buffer := bufio.NewWriterSize(w, 256<<10)
 	out := tar.NewWriter(buffer)
-	b.failed = map[oci.Image]bool{}
 
-	var p *pass
-	for n := 0; n == 0 || (p.hasNewFailure && n < maxPasses); n++ {
-		var err error
-		if p, err = b.writeImages(ctx, out); err != nil {
+	for n := 1; ; n++ {
+		for _, image := range b.Export.Registry.Contents(b.pass.view) {
+			if err := b.writeImage(hosted.CaughtUp(ctx), out, image); err != nil {
+				return err
+			}
+		}
+		if !b.pass.hasNewFailure || n == maxPasses {
+			break
+		}
+		if err := b.startPass(ctx); err != nil {
 			return err
 		}
 	}
 
-	if err := p.writeMetadata(out); err != nil {
+	if err := b.pass.writeMetadata(out); err != nil {
 		return err
 	}
 	if err := out.Close(); err != nil {
@@ -71,27 +87,18 @@ func (b *Backup) Write(ctx context.Context, w io.Writer) error {
 	return buffer.Flush()
 }
 
-// writeImages writes the files of the latest catalog that the client lacks.
-func (b *Backup) writeImages(ctx context.Context, out *tar.Writer) (*pass, error) {
-	p := &pass{entries: []entry{}, listed: map[oci.Digest]bool{}}
-	p.record.Time = time.Now().UTC()
-
-	var err error
-	if p.view, err = b.Snapshot(ctx); err != nil {
-		return nil, err
-	}
-
-	for _, image := range b.Export.Registry.Contents(p.view) {
-		if err := b.writeImage(hosted.CaughtUp(ctx), out, p, image); err != nil {
-			return nil, err
-		}
-	}
-	return p, nil
+// startPass reads the latest catalog.
+func (b *Backup) startPass(ctx context.Context) (err error) {
+	b.pass = &pass{entries: []entry{}, listed: map[oci.Digest]bool{}}
+	b.pass.record.Time = time.Now().UTC()
+	b.pass.view, err = b.Snapshot(ctx)
+	return err
 }
 
-// writeImage writes the files of image that the client lacks, and adds the image to p. It returns an error only if the
-// backup cannot continue.
-func (b *Backup) writeImage(ctx context.Context, out *tar.Writer, p *pass, image oci.Image) error {
+// writeImage writes the files of image that the client lacks, and adds the image to the current pass. It returns an
+// error only if the backup cannot continue.
+func (b *Backup) writeImage(ctx context.Context, out *tar.Writer, image oci.Image) error {
+	p := b.pass
 	t, isBlocked := b.Export.listedTree(p.view, image)
 
 	var failure error

@@ -2,11 +2,13 @@ package farmtest
 
 import (
 	"os"
+	"slices"
 	"strings"
 	"testing"
 	"time"
 
 	"github.com/pullonce/pullonce/internal/admin/adminapi"
+	"github.com/pullonce/pullonce/internal/audit"
 	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/test/testfarm"
 )
@@ -141,5 +143,29 @@ func TestRestoreDoesNotUndoNewerChanges(t *testing.T) {
 			!strings.Contains(err.Error(), "would undo changes to: tag "+app+":2") {
 			t.Errorf("Restore() = %v; want a rejection that lists the newer tag", err)
 		}
+	})
+}
+
+func TestBackUpAndRestoreRecordOneEventEach(t *testing.T) {
+	inSite(t, 1, 0, func(t *testing.T, s *site) {
+		want := func(action audit.Action, count int) {
+			t.Helper()
+			list, err := s.server().Events(t.Context(), adminapi.EventQuery{Limit: 100})
+			testfarm.NoError(t, err)
+			got := slices.DeleteFunc(list.Events, func(e audit.Event) bool { return e.Action != action })
+			if len(got) != count {
+				t.Errorf("%s events = %+v; want %d", action, got, count)
+			}
+		}
+
+		s.repo().PushImage("1", 1, 2048)
+		s.backUp(s.server())
+		want(audit.Backup, 1)
+
+		s.Farm = startFarm(t, 1, 0, 2)
+		s.restore(1) // repeats its request until the server is ready
+		want(audit.Restore, 1)
+		s.restore(1) // only repairs
+		want(audit.Restore, 2)
 	})
 }
