@@ -38,6 +38,16 @@ components:
       - gossip
       - admin
       type: object
+    Backup:
+      properties:
+        last:
+          format: date-time
+          type: string
+        needed:
+          type: boolean
+        overdue:
+          type: boolean
+      type: object
     CatalogStatus:
       properties:
         advice:
@@ -118,6 +128,22 @@ components:
           $ref: '#/components/schemas/Error'
       required:
       - error
+      type: object
+    EventList:
+      properties:
+        events:
+          items:
+            $ref: '#/components/schemas/audit.Event'
+          type: array
+        schema_version:
+          type: integer
+        stale:
+          type: boolean
+        truncated:
+          type: boolean
+      required:
+      - schema_version
+      - events
       type: object
     FarmCA:
       properties:
@@ -352,6 +378,8 @@ components:
           type: boolean
         at_risk_blobs:
           type: integer
+        backup:
+          $ref: '#/components/schemas/Backup'
         blobs:
           type: integer
         bytes:
@@ -1080,6 +1108,32 @@ components:
       - node
       - pulls
       type: object
+    Recovery:
+      properties:
+        blocked:
+          items:
+            type: string
+          type: array
+        catalog:
+          $ref: '#/components/schemas/RestoreReport'
+        damaged:
+          items:
+            type: string
+          type: array
+        images:
+          type: integer
+        lost:
+          items:
+            type: string
+          type: array
+        schema_version:
+          type: integer
+        unrelated:
+          type: boolean
+      required:
+      - schema_version
+      - images
+      type: object
     RestoreReport:
       properties:
         catalog:
@@ -1472,6 +1526,64 @@ components:
       - advice
       - degrades
       type: object
+    audit.Actor:
+      properties:
+        admin_token:
+          type: boolean
+        anonymous:
+          type: boolean
+        host:
+          type: string
+        local_user:
+          type: string
+        user:
+          type: string
+      type: object
+    audit.Event:
+      properties:
+        action:
+          type: string
+        actor:
+          $ref: '#/components/schemas/audit.Actor'
+        end:
+          format: date-time
+          type: string
+        hosts:
+          type: string
+        id:
+          type: string
+        images:
+          items:
+            type: string
+          type: array
+        omitted_images:
+          type: integer
+        reason:
+          type: string
+        result:
+          type: string
+        target:
+          type: string
+        time:
+          format: date-time
+          type: string
+      required:
+      - id
+      - time
+      - actor
+      - action
+      type: object
+    imageapi.BackupRequest:
+      properties:
+        have:
+          additionalProperties:
+            type: integer
+          type: object
+        lineage:
+          items:
+            type: string
+          type: array
+      type: object
     imageapi.Block:
       properties:
         digest:
@@ -1714,12 +1826,16 @@ components:
           type: string
         engine_hosts:
           type: string
+        name:
+          type: string
         node:
           type: string
         pin:
           type: boolean
         removed:
           type: boolean
+        removed_by:
+          type: string
         retag:
           type: boolean
         time:
@@ -2030,6 +2146,88 @@ paths:
         default:
           $ref: '#/components/responses/Error'
       summary: Check whether the node has joined its farm and is ready
+  /v1/audit:
+    get:
+      description: Only a server answers. The image parameter accepts a repository,
+        an image name or a digest, and since accepts an RFC 3339 time. Without a quorum,
+        the response has the field stale.
+      parameters:
+      - in: query
+        name: image
+        required: false
+        schema:
+          type: string
+      - in: query
+        name: user
+        required: false
+        schema:
+          type: string
+      - in: query
+        name: since
+        required: false
+        schema:
+          type: string
+      - in: query
+        name: limit
+        required: false
+        schema:
+          type: integer
+      responses:
+        '200':
+          content:
+            application/json:
+              schema:
+                $ref: '#/components/schemas/EventList'
+          description: Success
+        default:
+          $ref: '#/components/responses/Error'
+      security:
+      - adminToken: []
+      summary: List the farm's changes
+  /v1/backup:
+    post:
+      description: The archive holds the blobs that the have field omits, followed
+        by catalog.backup, backup.json and index.json. Discard any blob that does
+        not match its digest, and check that the Pullonce-Result trailer is 'complete'.
+      parameters:
+      - in: header
+        name: Pullonce-Deadline
+        schema:
+          type: string
+      requestBody:
+        content:
+          application/json:
+            schema:
+              $ref: '#/components/schemas/imageapi.BackupRequest'
+      responses:
+        '200':
+          content:
+            application/x-tar: {}
+          description: Success
+        default:
+          $ref: '#/components/responses/Error'
+      security:
+      - adminToken: []
+      summary: Download a backup (unix socket only)
+  /v1/backup/record:
+    post:
+      parameters:
+      - in: header
+        name: Pullonce-Deadline
+        schema:
+          type: string
+      responses:
+        '200':
+          content:
+            application/json:
+              schema:
+                $ref: '#/components/schemas/Document'
+          description: Success
+        default:
+          $ref: '#/components/responses/Error'
+      security:
+      - adminToken: []
+      summary: Record a successful backup (unix socket only)
   /v1/catalog:
     get:
       responses:
@@ -3001,6 +3199,32 @@ paths:
         default:
           $ref: '#/components/responses/Error'
       summary: List a host's recent pulls
+  /v1/restore:
+    post:
+      description: The archive must begin with catalog.backup, whose modification
+        time is the time of the backup, followed by blobs. The catalog is restored
+        only if the farm has no user data. After the error not_ready, nothing has
+        changed, and you can repeat the request.
+      parameters:
+      - in: header
+        name: Pullonce-Deadline
+        schema:
+          type: string
+      requestBody:
+        content:
+          application/x-tar: {}
+      responses:
+        '200':
+          content:
+            application/json:
+              schema:
+                $ref: '#/components/schemas/Recovery'
+          description: Success
+        default:
+          $ref: '#/components/responses/Error'
+      security:
+      - adminToken: []
+      summary: Restore a backup (unix socket only)
   /v1/status:
     get:
       description: The node waits until all members have responded or the timeout

@@ -23,7 +23,7 @@ func newExport(a *app) *cobra.Command {
 		Use:   "export [IMAGE...]",
 		Short: "Export images to an archive for backup or transfer to another site",
 		Example: "  p2pctl image export nginx:1 team/web:stable --file images.tar\n" +
-			"  p2pctl image export --hosted --imported --file backup.tar",
+			"  p2pctl image export --hosted --imported --file all.tar",
 		Long: `p2pctl image export writes images, with their signatures and other attached artifacts (OCI
 referrers), to a tar file in the OCI image layout. Run it on a server. Content that the farm
 does not have is fetched from the upstreams. A pinned tag is exported at its pinned digest.

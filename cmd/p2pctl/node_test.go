@@ -75,6 +75,7 @@ type fileNode struct {
 	dir                  string
 	adminserver.Images   // left nil because the scripts in testdata/farm test the image commands on real nodes
 	adminserver.Archives // left nil because the scripts in testdata/farm test import and export on real nodes
+	adminserver.Backups  // left nil for the same reason
 	adminserver.Layers   // left nil because p2pctl never requests layers
 	adminserver.Rotator  // left nil because the scripts in testdata/farm rotate the tokens of real nodes
 	adminserver.Prober   // left nil because test/e2e tests p2pctl doctor

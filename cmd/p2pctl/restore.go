@@ -132,7 +132,7 @@ func (a *app) verifyBackup(ctx context.Context, d *backupdir.Dir, number int) er
 	if len(problems) > 0 {
 		text = ""
 		err = fmt.Errorf("backup %d is damaged; if the farm still works, "+
-			"delete the damaged blobs and run p2pctl backup again", number)
+			"delete the damaged blobs and make a new backup", number)
 	}
 	for _, problem := range problems {
 		text += printable(problem) + "\n"

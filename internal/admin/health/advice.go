@@ -40,7 +40,7 @@ var warningKinds = [...]warningKind{
 	},
 	{
 		adminapi.WarnCatalogLost,
-		"run `p2pctl restore DIR` or `p2pctl catalog restore [FILE]` on a server, " +
+		"run `p2pctl catalog restore [FILE]` or `p2pctl restore DIR` on a server, " +
 			"or start empty with `p2pctl catalog restore --empty`",
 	},
 	{adminapi.WarnCatalogReplica, "do not delete that server's data, and do not stop any other server"},
