@@ -115,7 +115,7 @@ func (a *app) listBackups(d *backupdir.Dir) error {
 	return a.print(result, rows.String())
 }
 
-// verifyBackup fails if a file is missing or damaged, and returns errDegraded if the backup never had one of its images.
+// verifyBackup fails if a file is missing or damaged, and returns errDegraded if the backup never had some image.
 func (a *app) verifyBackup(ctx context.Context, d *backupdir.Dir, number int) error {
 	record, err := d.Record(number)
 	if err != nil {

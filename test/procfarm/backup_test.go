@@ -164,7 +164,8 @@ func pushNumbered(ctx context.Context, registry string, i int) error {
 	var parts []any
 	for _, blob := range [][]byte{fmt.Appendf(nil, `{"image":%d}`, i), fmt.Appendf(nil, "%4096d", i)} {
 		d := oci.FromBytes(oci.SHA256, blob)
-		if err := send(http.MethodPost, "blobs/uploads/?digest="+d.String(), "application/octet-stream", blob); err != nil {
+		err := send(http.MethodPost, "blobs/uploads/?digest="+d.String(), "application/octet-stream", blob)
+		if err != nil {
 			return err
 		}
 		parts = append(parts, d, len(blob))

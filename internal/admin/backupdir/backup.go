@@ -221,7 +221,8 @@ func (w *writer) commit(number int) (imageapi.BackupRecord, error) {
 		}
 	}
 
-	store, err := w.writeTemp(path.Join(tempDir, oci.LayoutFile), strings.NewReader(oci.LayoutVersion), oci.Digest{}, nil)
+	version := strings.NewReader(oci.LayoutVersion)
+	store, err := w.writeTemp(path.Join(tempDir, oci.LayoutFile), version, oci.Digest{}, nil)
 	if err == nil {
 		err = store(oci.LayoutFile)
 	}

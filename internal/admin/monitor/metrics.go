@@ -107,7 +107,7 @@ func collectBackup(h *adminapi.Hosted, gauge func(name, help string, value float
 	if b.Overdue {
 		overdue = 1
 	}
-	gauge("p2pd_backup_overdue", "1 if no backup has succeeded within backup.max_age; always 0 on agents.", overdue, nil)
+	gauge("p2pd_backup_overdue", "1 if no backup has succeeded within backup.max_age; 0 on agents.", overdue, nil)
 }
 
 // orNaN converts n to a float64. A negative n means "unknown" and becomes NaN.

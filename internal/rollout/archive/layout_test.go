@@ -59,7 +59,8 @@ func FuzzReadLayout(f *testing.F) {
 	} {
 		var seed bytes.Buffer
 		out := tar.NewWriter(&seed)
-		err := errors.Join(writeSmallFile(out, oci.LayoutPath(d), nil), writeSmallFile(out, oci.LayoutIndexFile, []byte(index)),
+		err := errors.Join(writeSmallFile(out, oci.LayoutPath(d), nil),
+			writeSmallFile(out, oci.LayoutIndexFile, []byte(index)),
 			out.Close())
 		if err != nil {
 			f.Fatal(err)

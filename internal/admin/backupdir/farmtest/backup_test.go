@@ -179,7 +179,8 @@ func TestBackUpFailureKeepsEarlierBackup(t *testing.T) {
 			isKept bool
 		}{{io.ErrUnexpectedEOF, true}, {syscall.ENOSPC, false}} {
 			_, err := s.dir.BackUp(t.Context(), hookedSource{s.server(), 500 << 10, func() error { return c.err }}, 1)
-			if numbers, _ := s.dir.Numbers(); err == nil || !slices.Equal(numbers, []int{1}) || s.has(added) != c.isKept {
+			numbers, _ := s.dir.Numbers()
+			if err == nil || !slices.Equal(numbers, []int{1}) || s.has(added) != c.isKept {
 				t.Errorf("BackUp() with %q = %v, backups = %v, new blob kept: %t; want an error, [1] and %t",
 					c.err, err, numbers, s.has(added), c.isKept)
 			}
