@@ -68,9 +68,11 @@ func TestLostImagesRunbook(t *testing.T) {
 		must(err)
 		return n
 	}
+	var printed string // by the last command
 	p2pctl := func(h *netfarm.Host, args ...string) error {
 		command := append([]string{w.programs.p2pctl, "--socket", h.AdminSocket()}, args...)
 		out, err := h.Run(w.ctx, netfarm.Spec{Args: command})
+		printed = out
 		t.Logf("p2pctl %s: %s", strings.Join(args, " "), out)
 		return err
 	}
@@ -149,10 +151,10 @@ func TestLostImagesRunbook(t *testing.T) {
 
 	must(step(1, "node rm", oldHost.Name()))
 
-	if err := step(2, "backup", file("backups")); !strings.Contains(fmt.Sprint(err), "missing ") {
+	if err := step(2, "backup", file("backups")); err == nil || !strings.Contains(printed, "missing ") {
 		t.Errorf("backup of a farm with lost images = %v; want a list of the missing images", err)
 	}
-	if err := step(2, "restore", file("backups")); !strings.Contains(fmt.Sprint(err), "still lost: ") {
+	if err := step(2, "restore", file("backups")); err == nil || !strings.Contains(printed, "still lost: ") {
 		t.Errorf("restore with an outdated backup = %v; want a list of the lost images", err)
 	}
 
@@ -167,10 +169,10 @@ func TestLostImagesRunbook(t *testing.T) {
 	must(push(agentHost, "same", "same"))
 
 	// The two replaced images, the untagged image and the later import are still lost.
-	report := fmt.Sprint(step(2, "restore", file("backups")))
-	lost := regexp.MustCompile(`still lost: (\S+)`).FindAllStringSubmatch(report, -1)
-	if len(lost) != 4 {
-		t.Fatalf("restore = %s; want 4 lost images", report)
+	err = step(2, "restore", file("backups"))
+	lost := regexp.MustCompile(`still lost: (\S+)`).FindAllStringSubmatch(printed, -1)
+	if err == nil || len(lost) != 4 {
+		t.Fatalf("restore = %v, with %d lost images; want an error and 4", err, len(lost))
 	}
 	for _, image := range lost {
 		must(step(2, "image rm", image[1]))
