@@ -57,6 +57,16 @@ components:
       - gossip
       - admin
       type: object
+    Backup:
+      properties:
+        last:
+          format: date-time
+          type: string
+        needed:
+          type: boolean
+        overdue:
+          type: boolean
+      type: object
     CatalogStatus:
       properties:
         advice:
@@ -387,6 +397,8 @@ components:
           type: boolean
         at_risk_blobs:
           type: integer
+        backup:
+          $ref: '#/components/schemas/Backup'
         blobs:
           type: integer
         bytes:
@@ -1135,6 +1147,32 @@ components:
       - node
       - pulls
       type: object
+    Recovery:
+      properties:
+        blocked:
+          items:
+            type: string
+          type: array
+        catalog:
+          $ref: '#/components/schemas/RestoreReport'
+        damaged:
+          items:
+            type: string
+          type: array
+        images:
+          type: integer
+        lost:
+          items:
+            type: string
+          type: array
+        schema_version:
+          type: integer
+        unrelated:
+          type: boolean
+      required:
+      - schema_version
+      - images
+      type: object
     RestoreReport:
       properties:
         catalog:
@@ -1600,6 +1638,17 @@ components:
       - time
       - actor
       - action
+      type: object
+    imageapi.BackupRequest:
+      properties:
+        have:
+          additionalProperties:
+            type: integer
+          type: object
+        lineage:
+          items:
+            type: string
+          type: array
       type: object
     imageapi.Block:
       properties:
@@ -2201,6 +2250,50 @@ paths:
       security:
       - adminToken: []
       summary: List the farm's changes
+  /v1/backup:
+    post:
+      description: The archive holds the blobs that the have field omits, followed
+        by catalog.backup, backup.json and index.json. Discard any blob that does
+        not match its digest, and check that the Pullonce-Result trailer is 'complete'.
+      parameters:
+      - in: header
+        name: Pullonce-Deadline
+        schema:
+          type: string
+      requestBody:
+        content:
+          application/json:
+            schema:
+              $ref: '#/components/schemas/imageapi.BackupRequest'
+      responses:
+        '200':
+          content:
+            application/x-tar: {}
+          description: Success
+        default:
+          $ref: '#/components/responses/Error'
+      security:
+      - adminToken: []
+      summary: Download a backup (unix socket only)
+  /v1/backup/record:
+    post:
+      parameters:
+      - in: header
+        name: Pullonce-Deadline
+        schema:
+          type: string
+      responses:
+        '200':
+          content:
+            application/json:
+              schema:
+                $ref: '#/components/schemas/Document'
+          description: Success
+        default:
+          $ref: '#/components/responses/Error'
+      security:
+      - adminToken: []
+      summary: Record a successful backup (unix socket only)
   /v1/catalog:
     get:
       responses:
@@ -3231,6 +3324,32 @@ paths:
         default:
           $ref: '#/components/responses/Error'
       summary: List a host's recent pulls
+  /v1/restore:
+    post:
+      description: The archive must begin with catalog.backup, whose modification
+        time is the time of the backup, followed by blobs. The catalog is restored
+        only if the farm has no user data. After the error not_ready, nothing has
+        changed, and you can repeat the request.
+      parameters:
+      - in: header
+        name: Pullonce-Deadline
+        schema:
+          type: string
+      requestBody:
+        content:
+          application/x-tar: {}
+      responses:
+        '200':
+          content:
+            application/json:
+              schema:
+                $ref: '#/components/schemas/Recovery'
+          description: Success
+        default:
+          $ref: '#/components/responses/Error'
+      security:
+      - adminToken: []
+      summary: Restore a backup (unix socket only)
   /v1/status:
     get:
       description: The node waits until all members have responded or the timeout

@@ -68,22 +68,29 @@ func (o adminBackend) BackUpCatalog(ctx context.Context, w io.Writer) error {
 	return nil
 }
 
-// RestoreCatalog replaces the catalog and pauses garbage collection, giving the operator time to notice missing
-// content.
+// RestoreCatalog implements adminserver.Catalog.
 func (o adminBackend) RestoreCatalog(ctx context.Context, opts adminapi.Restore) (adminapi.RestoreReport, error) {
-	restored, err := o.n.catalog.Restore(ctx, catalog.RestoreOptions{
-		Backup:    opts.Backup,
-		SetAside:  opts.PreRotation,
-		Empty:     opts.Empty,
-		Force:     opts.Force,
-		Settings:  []catalog.Setting{hosted.CollectionPause(), restoreEvent(ctx, opts)},
-		CheckUndo: o.n.checkUndo,
+	report, err := o.restoreCatalog(ctx, catalog.RestoreOptions{
+		Backup:   opts.Backup,
+		SetAside: opts.PreRotation,
+		Empty:    opts.Empty,
+		Force:    opts.Force,
+		Settings: []catalog.Setting{restoreEvent(ctx, "the catalog", sourceOf(opts))},
 	})
 	if undo, ok := errors.AsType[*adminapi.UndoError](err); ok && errors.Is(err, catalog.ErrQuorum) {
-		return adminapi.RestoreReport{}, fmt.Errorf("%w: %w", adminapi.ErrHasQuorum, undo)
+		return report, fmt.Errorf("%w: %w", adminapi.ErrHasQuorum, undo)
 	}
+	return report, o.adminError(err)
+}
+
+// restoreCatalog replaces the catalog and pauses garbage collection, giving the operator time to notice missing
+// content. It returns the errors of package catalog.
+func (o adminBackend) restoreCatalog(ctx context.Context, opts catalog.RestoreOptions) (adminapi.RestoreReport, error) {
+	opts.Settings = append(opts.Settings, hosted.CollectionPause())
+	opts.CheckUndo = o.n.checkUndo
+	restored, err := o.n.catalog.Restore(ctx, opts)
 	if err != nil {
-		return adminapi.RestoreReport{}, o.adminError(err)
+		return adminapi.RestoreReport{}, err
 	}
 
 	content := restored.Content
@@ -109,19 +116,22 @@ func (o adminBackend) RestoreCatalog(ctx context.Context, opts adminapi.Restore)
 	return report, nil
 }
 
-// restoreEvent returns the setting that records a restore in the new catalog.
-func restoreEvent(ctx context.Context, opts adminapi.Restore) catalog.Setting {
-	source := adminapi.RestoreNewest
+// sourceOf returns the source parameter that selects opts.
+func sourceOf(opts adminapi.Restore) string {
 	switch {
 	case opts.Backup != nil:
-		source = adminapi.RestoreBackup
+		return adminapi.RestoreBackup
 	case opts.PreRotation:
-		source = adminapi.RestorePreRotation
+		return adminapi.RestorePreRotation
 	case opts.Empty:
-		source = adminapi.RestoreEmpty
+		return adminapi.RestoreEmpty
 	}
+	return adminapi.RestoreNewest
+}
 
-	put := catalog.PutEvent(audit.New(ctx, audit.Restore).On("the catalog").Because("source: " + source))
+// restoreEvent returns the setting that records a restore in the new catalog.
+func restoreEvent(ctx context.Context, target, source string) catalog.Setting {
+	put := catalog.PutEvent(audit.New(ctx, audit.Restore).On(target).Because("source: " + source))
 	return catalog.Setting{Key: put.Key, Value: put.Value}
 }
 

@@ -156,6 +156,7 @@ func (o adminBackend) hostedStatus() *adminapi.Hosted {
 		Uploads:              usage.Uploads,
 		AnonymouslyWritable:  isOpen && hasPushedContent(content),
 		ExpiringAccounts:     expiringAccounts(content),
+		Backup:               n.backupStatus(content),
 	}
 }
 

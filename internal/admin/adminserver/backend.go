@@ -22,6 +22,7 @@ type Backend interface {
 	Maintenance
 	Images
 	Archives
+	Backups
 	Layers
 	Pulls
 	Prober

@@ -40,7 +40,8 @@ var warningKinds = [...]warningKind{
 	},
 	{
 		adminapi.WarnCatalogLost,
-		"run `p2pctl catalog restore [FILE]` on a server, or start empty with `p2pctl catalog restore --empty`",
+		"run `p2pctl catalog restore [FILE]` or `p2pctl restore DIR` on a server, " +
+			"or start empty with `p2pctl catalog restore --empty`",
 	},
 	{adminapi.WarnCatalogReplica, "do not delete that server's data, and do not stop any other server"},
 	{adminapi.WarnVersion, "upgrade the older hosts, one minor version at a time"},
@@ -77,6 +78,7 @@ var warningKinds = [...]warningKind{
 	{adminapi.WarnRotation, "give each host its new token, and then run `p2pctl token finish` on a server"},
 	{adminapi.WarnExpiry, "run `p2pctl user ls` on a server, and extend an account with `p2pctl user expire`"},
 	{adminapi.WarnAccess, "add a user with `p2pctl user add NAME`; pulls and pushes will then require a login"},
+	{adminapi.WarnBackup, "run `p2pctl backup DIR` on a server, and check why the scheduled backup fails"},
 	{adminapi.WarnPlacement, "set servers.nodeSelector in the chart's values"},
 	{adminapi.WarnRing, "check that the gossip.listen port is open for UDP and TCP"},
 }
