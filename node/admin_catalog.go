@@ -141,6 +141,7 @@ func (o adminBackend) CollectGarbage(ctx context.Context, dryRun bool) (adminapi
 	out := adminapi.GarbageReport{DryRun: dryRun, Retention: retention}
 
 	c, err := o.n.hosted.Collect(ctx, dryRun)
+	out.DeletedBytes = o.n.hosted.KeptBytes()
 	out.UnusedLinks = len(c.RepoLinks)
 	for _, l := range c.RepoLinks {
 		out.RepoLinks = append(out.RepoLinks, adminapi.UnusedRepoLink{

@@ -142,9 +142,11 @@ func (o adminBackend) hostedStatus() *adminapi.Hosted {
 	isOpen := n.allowsAnonymousWrites() && len(content.Setting(access.PermissionsKey)) == 0
 	usage := n.store.Usage()
 	freeWithoutCache := usage.FreeBytes + usage.Bytes - usage.HostedBytes
+	missing := n.cfg.Store.MinFreeHosted - freeWithoutCache
 
 	return &adminapi.Hosted{
-		NoSpace:              n.server && usage.FreeBytes >= 0 && freeWithoutCache < n.cfg.Store.MinFreeHosted,
+		NoSpace:              n.server && usage.FreeBytes >= 0 && missing > 0 && missing > n.hosted.FreeableBytes(),
+		Doubts:               n.hosted.Doubts(),
 		Prefix:               n.cfg.Hosted.Prefix,
 		Copies:               n.cfg.Replicas.Copies,
 		Blobs:                s.Hosted,

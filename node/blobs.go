@@ -50,6 +50,11 @@ func (n *Node) openStore() (err error) {
 		return n.tracker.MayDrop(ctx, digests)
 	}
 
+	if n.server { // only pushes and repairs call these, after the registry has been created
+		cfg.FreeableHosted = func() int64 { return n.hosted.FreeableBytes() }
+		cfg.FreeHosted = func(missing func() int64) { n.hosted.MakeRoom(missing) }
+	}
+
 	n.store, err = blobstore.Open(cfg, n.log)
 	return err
 }

@@ -102,6 +102,11 @@ func (o pushObserver) Check(v catalog.View, action catalog.Action) error {
 	return o.hosted.CheckPins(v, action)
 }
 
+// Surround makes a client's deletion undoable.
+func (o pushObserver) Surround(v catalog.View, action catalog.Action) (before, after []catalog.Action) {
+	return o.hosted.Surround(v, action)
+}
+
 // Pushed records a push in the tag history, starts the hosted.on_push actions, and triggers layer unpacking on the
 // servers.
 func (o pushObserver) Pushed(ctx context.Context, put catalog.PutManifest, index uint64, node, user string) {

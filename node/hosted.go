@@ -110,7 +110,7 @@ func (c replicasCatalog) CheckOwner() error { return c.guard.Check(c.ID()) }
 
 // HaveRepoLinks implements replicas.Catalog.
 func (c replicasCatalog) HaveRepoLinks(ctx context.Context, digests []oci.Digest) ([]bool, error) {
-	return c.HoldsAll(ctx, digests, false)
+	return c.RetainsAll(ctx, digests, false)
 }
 
 // accessSettings implements access.Settings using the catalog. It reaches the catalog through the Node, because the

@@ -25,7 +25,7 @@ IMAGE has the same format as in docker pull, such as team/web:stable, ghcr.io/or
 farm.internal/team/api:v2 or localhost:5000/farm.internal/team/api:v2. You can abbreviate a
 digest to its first six hex digits.`,
 		newImageList(a), newImageInspect(a), newImageHistory(a), newRetag(a), newImageRemove(a), newPrune(a),
-		newBlock(a), newUnblock(a), newExport(a), newImport(a))
+		newImageRestore(a), newImageErase(a), newBlock(a), newUnblock(a), newExport(a), newImport(a))
 
 	cmd.PersistentFlags().BoolVar(&a.wide, "wide", false, "show full digests in tables")
 	return cmd
@@ -40,7 +40,7 @@ func (a *app) runForImage(c imageapi.Command, text func(imageapi.Result) string)
 }
 
 func newImageList(a *app) *cobra.Command {
-	var hosted, cached bool
+	var hosted, cached, deleted bool
 	cmd := &cobra.Command{
 		Use:     "ls",
 		Short:   "List images and show which are pinned or blocked",
@@ -51,6 +51,9 @@ at least one platform. The exit code is 3 if a member does not respond. If gossi
 less than one hour, members that are gone cause only a notice, provided that another member responds.`,
 		RunE: a.command(func(ctx context.Context, _ []string) error {
 			var q imageapi.Request
+			if deleted {
+				return a.showImageCommand(ctx, imageapi.ListDeleted, q, a.deletedText)
+			}
 			if hosted {
 				q.Kind = imageapi.Hosted
 			} else if cached {
@@ -62,7 +65,8 @@ less than one hour, members that are gone cause only a notice, provided that ano
 
 	cmd.Flags().BoolVar(&hosted, "hosted", false, "list only images that were pushed to the farm")
 	cmd.Flags().BoolVar(&cached, "cached", false, "list only images cached from upstreams")
-	cmd.MarkFlagsMutuallyExclusive("hosted", "cached")
+	cmd.Flags().BoolVar(&deleted, "deleted", false, "list the deleted images that can be restored")
+	cmd.MarkFlagsMutuallyExclusive("hosted", "cached", "deleted")
 	return cmd
 }
 
@@ -245,8 +249,11 @@ servers may also download a public image again if a container has used it in the
 An imported image is removed together with its pin, and its tag is looked up in the upstream
 registry again.
 
-A hosted image is deleted permanently. If you specify a tag and another tag has the same digest,
-only the tag is removed. If you specify a digest, all its tags are removed.`,
+If you specify a hosted tag and another tag has the same digest, only the tag is removed. If you
+specify a digest, all its tags are removed.
+
+For seven days, p2pctl image restore can bring back a hosted or imported image. To delete it
+permanently, use p2pctl image erase.`,
 		RunE: a.runForImage(imageapi.Remove, removedText),
 	}
 }
@@ -267,10 +274,14 @@ func removedText(r imageapi.Result) string {
 	case last.Kind == imageapi.Cached:
 		return out.String() + "The next pull goes to the upstream, unless the image is blocked.\n"
 	case last.Name.Tag != "":
-		return out.String() + "Only the tag was removed: another tag, index or pin still uses the digest.\n"
+		out.WriteString("Only the tag was removed: another tag, index or pin still uses the digest.\n")
 	}
-	return out.String() +
-		"Garbage collection will free the disk space after the grace period (hosted.gc_grace).\n"
+
+	if r.RestorableUntil.IsZero() {
+		return out.String() + "The removal cannot be undone, unless p2pctl image ls --deleted lists it.\n"
+	}
+	return out.String() + "To undo this within seven days, run:\n  p2pctl image restore " +
+		r.Images[len(r.Images)-1].Name.String() + "\n"
 }
 
 // retentionText lists the tags and manifests removed by the retention rules. For a dry run, it also lists the images
@@ -293,8 +304,7 @@ func retentionText(r imageapi.Retention, dryRun bool) string {
 		}
 	}
 
-	text := fmt.Sprintf("%s %s and %s according to the hosted.retention rules; their layers are kept until the "+
-		"grace period (hosted.gc_grace) expires\n\n",
+	text := fmt.Sprintf("%s %s and %s according to the hosted.retention rules\n\n",
 		action, plural(r.Tags, "tag"), plural(r.Manifests, "manifest"))
 	if len(t.rows) > 1 {
 		text += t.String() + "\n"

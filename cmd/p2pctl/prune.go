@@ -20,7 +20,7 @@ func newPrune(a *app) *cobra.Command {
 		Example: "  p2pctl image prune --dry-run",
 		Long: `p2pctl image prune removes the hosted tags and digests that the hosted.retention rules do
 not keep. It then removes unreferenced hosted blobs from all servers. Content that is cached
-from upstreams is not affected.
+from upstreams is not affected. Deleted images are kept for seven days; see p2pctl image restore.
 
 It is safe to push while the command runs, because blobs that were pushed or used within the
 grace period (hosted.gc_grace) are kept. The farm also prunes automatically, at the interval
@@ -85,6 +85,11 @@ func (a *app) garbageText(r adminapi.GarbageReport) string {
 		if r.UnusedLinks > maxRepoLinks {
 			fmt.Fprintf(&out, "and %d more\n", r.UnusedLinks-maxRepoLinks)
 		}
+	}
+
+	if r.DeletedBytes > 0 {
+		fmt.Fprintf(&out, "\nkeeping %s of deleted images, not counting replicas: see p2pctl image ls --deleted, "+
+			"or free the space with p2pctl image erase --all-deleted\n", formatSize(r.DeletedBytes))
 	}
 
 	separator := "\n"

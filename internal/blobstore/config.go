@@ -50,6 +50,11 @@ type Config struct {
 	MaxUploads   int           // maximum number of client uploads, including abandoned uploads; default 4096
 	UploadExpiry time.Duration // how long an unused upload is kept; default 24 h
 
+	// FreeableHosted returns the size of the hosted blobs that FreeHosted could delete. FreeHosted deletes some of
+	// them until missing returns 0, if that is possible. It is the last resort when hosted data does not fit. Both
+	// are called with no locks held, and may be nil.
+	FreeableHosted func() int64
+	FreeHosted     func(missing func() int64)
 	// MayEvict returns the subset of the given blobs that the farm allows this node to evict. Run calls it before
 	// evicting. It is not called when a new blob needs space immediately. If MayEvict is nil, any blob may be evicted.
 	MayEvict func(context.Context, []oci.Digest) []oci.Digest

@@ -96,6 +96,9 @@ func newStore(cfg Config, log *slog.Logger, dir *disk.Dir) *Store {
 		OnEvict:       cfg.OnEvict,
 		OnRetain:      cfg.OnRetain,
 		Wake:          s.wakeEviction,
+
+		FreeableHosted: cfg.FreeableHosted,
+		FreeHosted:     cfg.FreeHosted,
 	}, log)
 
 	buffers := newPieceBuffers(min(maxChecks, runtime.GOMAXPROCS(0)))
@@ -283,7 +286,7 @@ func (s *Store) write(l *piece.List, data []byte, o Origin) error {
 	var release func()
 	var err error
 	if o.Hosted {
-		release, err = s.space.ReserveHosted(l.Size())
+		release, err = s.uploads.Reserve(l.Size())
 	} else {
 		release, err = s.space.Reserve(l.Size(), l.Digest())
 	}
@@ -294,7 +297,7 @@ func (s *Store) write(l *piece.List, data []byte, o Origin) error {
 	defer release()
 
 	temp, err := s.dir.WriteTemp(partialDir, data)
-	if err != nil && s.space.ReclaimIfFull(err, l.Digest()) {
+	if err != nil && (s.space.ReclaimIfFull(err, l.Digest()) || o.Hosted && s.space.FreeHostedIfFull(err, l.Size())) {
 		temp, err = s.dir.WriteTemp(partialDir, data)
 	}
 	if err != nil {

@@ -32,8 +32,8 @@ func (s *Store) StartUpload(repo oci.Repository, algorithm string) (*Upload, err
 	return s.openUpload(func() (*upload.Upload, error) { return s.uploads.Start(repo, algorithm) })
 }
 
-// CheckHostedSpace returns ErrNotStored if there is no room for hosted data, even after evicting cached blobs and
-// deleting idle uploads.
+// CheckHostedSpace returns ErrNotStored if there is no room for hosted data, even after evicting cached blobs,
+// deleting idle uploads and calling Config.FreeHosted.
 func (s *Store) CheckHostedSpace() error {
 	release, err := s.uploads.Reserve(1)
 	release()

@@ -228,7 +228,7 @@ func TestSplitBrainWithDataRequiresRestore(t *testing.T) {
 			}
 
 			// Blob reference lookups must fail, or garbage collection would delete the other catalog's blobs.
-			_, err := f.catalog.HoldsAll(t.Context(), []oci.Digest{digestOf("x")}, false)
+			_, err := f.catalog.RetainsAll(t.Context(), []oci.Digest{digestOf("x")}, false)
 			if !errors.Is(err, ErrTwoCatalogs) {
 				t.Errorf("blob reference lookup on node %s returned error %v; want %v", f.id, err, ErrTwoCatalogs)
 			}

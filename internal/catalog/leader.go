@@ -40,7 +40,7 @@ func (c *Catalog) Apply(ctx context.Context, creds auth.Credential, action Actio
 	var raw []byte
 	err := c.atLeader(ctx, func(ctx context.Context, r *replica) error {
 		var err error
-		if result, err = r.applyChecked(ctx, command, c.check); err == nil {
+		if result, err = c.applyObserved(ctx, r, command); err == nil {
 			c.observeWrite(ctx, c.cfg.Node, user, action, result)
 		}
 		return err
@@ -266,7 +266,7 @@ func (s *server) Apply(ctx context.Context, p *catalogpb.ApplyRequest) (*catalog
 	}
 
 	ctx = context.WithoutCancel(ctx) // record the write in the history even if the caller cancels
-	result, err := r.applyChecked(ctx, command, c.check)
+	result, err := c.applyObserved(ctx, r, command)
 	if err != nil {
 		return &catalogpb.ApplyReply{Redirect: c.redirectOf(err)}, nil
 	}

@@ -95,7 +95,7 @@ func TestQueriesSucceedOnEveryNode(t *testing.T) {
 			}
 
 			layer := m.Blobs[0]
-			held, holdsErr := c.HoldsAll(ctx, []oci.Digest{layer, digestOf("nobody's"), d}, false)
+			held, holdsErr := c.RetainsAll(ctx, []oci.Digest{layer, digestOf("nobody's"), d}, false)
 			unused, next, unusedErr := c.Unused(ctx, time.Now(), RepoLinkCursor{}, 10)
 			index, indexErr := c.Index(ctx)
 			err = errors.Join(holdsErr, unusedErr, indexErr)

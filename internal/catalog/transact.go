@@ -2,7 +2,9 @@ package catalog
 
 import (
 	"context"
+	"errors"
 	"fmt"
+	"slices"
 
 	"github.com/hashicorp/raft"
 
@@ -16,6 +18,9 @@ type Observer interface {
 	// Check is called before Catalog.Apply applies an action. If it returns an error, the action is rejected with that
 	// error in Result.Err. Check must not block.
 	Check(v View, action Action) error
+	// Surround is called for an action that deletes a tag, a manifest or a blob that may be in use, after Check. It
+	// returns the actions to apply before and after it, in one transaction. Surround must not block.
+	Surround(v View, action Action) (before, after []Action)
 	// Pushed is called after a manifest is stored and before the client receives a response. It may call Catalog
 	// methods.
 	//
@@ -31,6 +36,46 @@ func (c *Catalog) check(v View, action Action) error {
 		return nil
 	}
 	return c.observer.Check(v, action)
+}
+
+// applyObserved applies a command from Catalog.Apply on the leader's replica r, subject to the Observer's Check and
+// Surround. It returns the same errors as replica.applyChecked.
+func (c *Catalog) applyObserved(ctx context.Context, r *replica, command Command) (Result, error) {
+	do := command.Do
+	if c.observer == nil || !isDeletion(do) {
+		return r.applyChecked(ctx, command, c.check)
+	}
+
+	var rejection error
+	var position int
+	results, err := r.transact(ctx, func(v View) ([]Action, error) {
+		if rejection = c.check(v, do); rejection != nil {
+			return nil, nil
+		}
+		before, after := c.observer.Surround(v, do)
+		position = len(before)
+		return slices.Concat(before, []Action{command.Do}, after), nil
+	})
+
+	switch {
+	case errors.Is(err, ErrUncertain):
+		return Result{}, err
+	case err != nil: // nothing was appended
+		return Result{}, errNotLeader
+	case rejection != nil:
+		return Result{Err: rejection}, nil
+	}
+	return results[position], nil
+}
+
+func isDeletion(action Action) bool {
+	switch do := action.(type) {
+	case DeleteTag, DeleteManifest:
+		return true
+	case RemoveRepoLink:
+		return !do.IfUnused
+	}
+	return false
 }
 
 // observeWrite notifies the Observer if action stored a manifest or a tag. node is the member that received the push.
@@ -109,7 +154,10 @@ func (c *Catalog) Transact(ctx context.Context, decide func(View) ([]Action, err
 	if err != nil {
 		return nil, noQuorum(ctx, err)
 	}
+	return r.transact(ctx, decide)
+}
 
+func (r *replica) transact(ctx context.Context, decide func(View) ([]Action, error)) ([]Result, error) {
 	r.appending.Lock()
 	defer r.appending.Unlock()
 

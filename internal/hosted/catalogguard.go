@@ -117,7 +117,7 @@ func (g *CatalogGuard) update(ctx context.Context, c GuardedCatalog) error {
 func (g *CatalogGuard) holdsAll(content catalog.View) bool {
 	all := true
 	check := func(d oci.Digest, _ int64) bool {
-		all = all && content.Holds(d)
+		all = all && content.Retains(d)
 		return all
 	}
 	g.store.EachHosted(check)

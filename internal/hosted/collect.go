@@ -18,9 +18,9 @@ type Collection struct {
 	Servers []replicas.Collected
 }
 
-// Collect removes hosted content that no manifest references. It first removes unused repository links from the
-// catalog, and then has all servers delete unlinked blobs. Content pushed or used within Config.Grace is retained to
-// protect pushes in progress. If dryRun is true, Collect only reports what it would remove.
+// Collect removes hosted content that no manifest references. It first removes unused repository links and expired
+// deletions from the catalog, and then has all servers delete unlinked blobs. Content pushed or used within
+// Config.Grace is retained to protect pushes in progress. If dryRun is true, Collect only reports what it would remove.
 //
 // On error, the result lists the repository links removed so far. Errors from individual servers appear only in the
 // result.
@@ -53,13 +53,19 @@ func (r *Registry) collect(ctx context.Context, dryRun bool, id string) (Collect
 		out.RepoLinks = append(out.RepoLinks, l)
 	}
 
+	v, err := r.catalog.Latest(ctx)
+	if err != nil {
+		return out, err
+	}
 	if r.catalog.Status().Catalog != id {
 		return out, replicas.ErrCatalogReplaced
 	}
 
 	var unlinked []oci.Digest
-	if dryRun {
-		unlinked = withoutOtherRepoLinks(unused)
+	if expired, released := r.expiredDeletions(v); dryRun {
+		unlinked = wouldRelease(v, withoutOtherRepoLinks(unused), released)
+	} else if err := r.applyAll(ctx, expired); err != nil {
+		return out, err
 	}
 	out.Servers = r.replicas.Collect(ctx, dryRun, unlinked)
 	return out, nil
@@ -96,6 +102,22 @@ func (r *Registry) removeUnused(ctx context.Context, l catalog.UnusedRepoLink) (
 		return false, nil
 	}
 	return err == nil, err
+}
+
+// wouldRelease returns the blobs that the catalog would no longer retain, given those that would lose their last link
+// and those that would lose their last deletion.
+func wouldRelease(v catalog.View, unlinked []oci.Digest, released map[oci.Digest]int64) (blobs []oci.Digest) {
+	for _, d := range unlinked {
+		if _, isReleased := released[d]; isReleased || !v.Keeps(d) {
+			blobs = append(blobs, d)
+		}
+	}
+	for d := range released {
+		if !v.Holds(d) {
+			blobs = append(blobs, d)
+		}
+	}
+	return blobs
 }
 
 // withoutOtherRepoLinks returns the blobs that would have no repository link left if the given links were removed.

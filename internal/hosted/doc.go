@@ -11,6 +11,10 @@
 // A pull resolves a tag or a repository link in the catalog. Other packages then fetch the data from any node that has
 // it, as they do for upstream content.
 //
+// A deletion removes an image from its repository at once, but first records it in the catalog's settings, which keeps
+// its data on the servers (undoable.go and deletions.go; ADR 59). Registry.Restore undoes the deletion. Registry.Erase,
+// Registry.MakeRoom and the end of Config.UndoPeriod make it permanent.
+//
 // Garbage collection removes unreferenced repository links, and then blobs with no remaining links.
 //
 // Package catalog stores the metadata, and package replicas copies blobs between servers. Only servers make changes;

@@ -6,14 +6,16 @@ import (
 	"math"
 	"slices"
 	"strings"
+	"time"
 
 	"github.com/pullonce/pullonce/internal/catalog"
 	"github.com/pullonce/pullonce/internal/catalog/state"
+	"github.com/pullonce/pullonce/internal/imageapi"
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
 // A graph holds a repository's manifests and the references between them. It is used like a mark-and-sweep collector:
-// keep marks the manifests to retain, and removals returns the actions that delete the rest.
+// keep marks the manifests to retain, and removal returns the rest.
 type graph struct {
 	repo      oci.Repository
 	manifests []*catalog.Manifest // newest first
@@ -25,16 +27,38 @@ type graph struct {
 	isPart map[oci.Digest]bool
 	pins   map[string]oci.Digest // by tag
 	warm   []oci.Digest
+	// restored holds the time of each restoredMark that still applies, by key.
+	restored map[string]time.Time
 
 	kept map[oci.Digest]string // why each manifest is retained, for display
 }
 
 // newGraph builds the graph for repo. No manifests are marked as kept yet.
 func newGraph(v catalog.View, repo oci.Repository) *graph {
+	manifests, tags := slices.Collect(v.Manifests(repo.Path)), v.Tags(repo.Path, "", math.MaxInt)
+	restored := applyMarks(v, repo.Path, manifests, tags)
+	g := graphOf(repo, manifests, tags)
+	g.restored = restored
+
+	for p := range v.Pins() {
+		if tag, ok := strings.CutPrefix(p.Name, nameOf(repo).String()+":"); ok {
+			g.pins[tag] = p.Digest
+		}
+	}
+
+	for s := range v.Settings(state.WarmKeys+nameOf(repo).String()+"@", "") {
+		g.warm = append(g.warm, digestInKey(s.Key))
+	}
+
+	return g
+}
+
+// graphOf builds a graph without pins from the given manifests and tags, which it reorders.
+func graphOf(repo oci.Repository, manifests []*catalog.Manifest, tags []catalog.Tag) *graph {
 	g := &graph{
 		repo:      repo,
-		manifests: slices.Collect(v.Manifests(repo.Path)),
-		tags:      v.Tags(repo.Path, "", math.MaxInt),
+		manifests: manifests,
+		tags:      tags,
 		byDigest:  map[oci.Digest]*catalog.Manifest{},
 		parts:     map[oci.Digest][]oci.Digest{},
 		isPart:    map[oci.Digest]bool{},
@@ -57,16 +81,6 @@ func newGraph(v catalog.View, repo oci.Repository) *graph {
 		g.addPart(subjectOfTag(t), t.Digest)
 	}
 	g.breakCycles()
-
-	for p := range v.Pins() {
-		if tag, ok := strings.CutPrefix(p.Name, nameOf(repo).String()+":"); ok {
-			g.pins[tag] = p.Digest
-		}
-	}
-
-	for s := range v.Settings(state.WarmKeys+nameOf(repo).String()+"@", "") {
-		g.warm = append(g.warm, digestInKey(s.Key))
-	}
 
 	return g
 }
@@ -164,21 +178,18 @@ func (g *graph) markReachable(d oci.Digest, seen map[oci.Digest]bool) {
 	}
 }
 
-// removals returns the actions that delete the given tags and all manifests that are not retained. Indexes are deleted
-// first, so that clients never see an index with missing children.
-func (g *graph) removals(tags []catalog.Tag) []catalog.Action {
-	var actions []catalog.Action
-	for _, t := range tags {
-		actions = append(actions, catalog.DeleteTag{Repository: g.repo.Path, Tag: t.Name})
-	}
-
-	for _, indexes := range []bool{true, false} {
-		for _, m := range g.manifests {
-			if d := m.Descriptor; g.kept[d.Digest] == "" && oci.IsIndexType(d.MediaType) == indexes {
-				actions = append(actions, catalog.DeleteManifest{Repository: g.repo.Path, Digest: d.Digest})
-			}
+// removal returns the removal of the given tags and of all manifests that are not retained.
+func (g *graph) removal(cause imageapi.Cause, tags []catalog.Tag) removal {
+	rm := removal{repo: g.repo, cause: cause, tags: tags}
+	for _, m := range g.manifests {
+		if g.kept[m.Descriptor.Digest] == "" {
+			rm.manifests = append(rm.manifests, m)
 		}
 	}
+	return rm
+}
 
-	return actions
+// matches reports whether t has image's tag and digest, where these are set.
+func matches(image oci.Image, t catalog.Tag) bool {
+	return cmp.Or(image.Tag, t.Name) == t.Name && cmp.Or(image.Digest, t.Digest) == t.Digest
 }

@@ -177,15 +177,15 @@ func (r *Registry) History(ctx context.Context, image oci.Image) ([]imageapi.Pus
 // or was pushed again with the same tags.
 const historyTTL = 90 * 24 * time.Hour
 
-// oldRecords returns actions that delete the push and pull records no longer needed for history or retention.
+// oldRecords returns actions that delete the records no longer needed for history or retention.
 func oldRecords(v catalog.View) []catalog.Action {
-	var actions []catalog.Action
+	actions := oldMarks(v)
 	seen := map[string]bool{}
 	for _, p := range readPushes(slices.Collect(v.Settings(pushKeys, ""))) {
 		repository, _, _ := strings.Cut(strings.TrimPrefix(p.key, pushKeys), "@")
 		same := fmt.Sprint(repository, p.Digest, p.Tags)
 		_, exists := v.Manifest(repository, p.Digest)
-		isObsolete := seen[same] || !exists
+		isObsolete := seen[same] || !exists && !v.Keeps(p.Digest)
 		if isObsolete && time.Since(p.Time) > historyTTL {
 			actions = append(actions, catalog.SetSetting{Key: p.key})
 		}

@@ -58,7 +58,7 @@ func (r *Registry) Retag(ctx context.Context, image oci.Image, node string) erro
 
 // Remove deletes image's tag, or all tags that point to its digest if no tag is given. It also deletes the manifest
 // with its children and referrers, but keeps any that other images need. Children and referrers that once had their own
-// tag are also kept. Blobs remain until Collect runs. The result lists the deleted tags and top-level manifest.
+// tag are also kept. Restore can undo the removal. The result lists the deleted tags and top-level manifest.
 //
 // Remove must be called on the catalog leader. It returns imageapi.ErrRefused if the image is pinned, or if it is
 // specified by digest and an index references it.
@@ -99,7 +99,7 @@ func (r *Registry) Remove(ctx context.Context, image oci.Image) (removed []oci.I
 			return nil, fmt.Errorf("%w: %s: %s", imageapi.ErrRefused, image, reason)
 		}
 
-		return g.removals(tags), nil
+		return r.undoably(v, g.removal(imageapi.ByOperator, tags)), nil
 	})
 	return removed, err
 }

@@ -33,9 +33,10 @@ func nameOf(storage oci.Repository) oci.Repository {
 }
 
 // StoreBlob stores blob d on this server without adding it to a repository. The caller must call AddStoredBlob within
-// Config.Grace, or the blob may be garbage collected. StoreBlob returns an *oci.MismatchError if content does not match
-// d.
+// Config.Grace and before ctx is done, or the blob may be removed. StoreBlob returns an *oci.MismatchError if content
+// does not match d.
 func (r *Registry) StoreBlob(ctx context.Context, d oci.Digest, size int64, content io.Reader) error {
+	context.AfterFunc(ctx, r.replicas.BeginWrite(d))
 	return r.storeBlob(ctx, d, size, content, blobstore.Origin{Hosted: true})
 }
 
@@ -132,7 +133,7 @@ func (r *Registry) RemoveImport(ctx context.Context, image oci.Image) (removed [
 		}
 
 		removed = g.removedNames(image.Repository, named)
-		return append(actions, g.removals(tags)...), nil
+		return append(actions, r.undoably(v, g.removal(imageapi.ByOperator, tags))...), nil
 	})
 	return removed, err
 }
@@ -140,11 +141,7 @@ func (r *Registry) RemoveImport(ctx context.Context, image oci.Image) (removed [
 // selectImport returns the pins and imported tags that match image. It ignores a pin if the pinned manifest was not
 // imported.
 func (g *graph) selectImport(image oci.Image) (pins, tags []catalog.Tag, _ error) {
-	isNamed := func(t catalog.Tag) bool {
-		tagFits := image.Tag == "" || t.Name == image.Tag
-		digestFits := image.Digest.IsZero() || t.Digest == image.Digest
-		return tagFits && digestFits
-	}
+	isNamed := func(t catalog.Tag) bool { return matches(image, t) }
 
 	for _, t := range g.tags {
 		if isNamed(t) {

@@ -2,6 +2,7 @@ package hosted
 
 import (
 	"context"
+	"errors"
 	"maps"
 	"slices"
 
@@ -60,6 +61,7 @@ func (r *Registry) PutManifest(ctx context.Context, repo oci.Repository, m Pushe
 		return err
 	}
 
+	defer r.replicas.BeginWrite(m.Digest)()
 	r.replicas.MarkUsed(m.Digest)
 	if err := r.store.Put(ctx, m.Digest, m.Raw, blobstore.Origin{MediaType: m.MediaType, Hosted: true}); err != nil {
 		return err
@@ -69,12 +71,42 @@ func (r *Registry) PutManifest(ctx context.Context, repo oci.Repository, m Pushe
 	}
 
 	put := putAction(repo, m)
-	if _, err := r.applyWithRetry(ctx, put, func() bool { return r.tagsUnchanged(ctx, put, before) }); err != nil {
+	isSafe := func() bool { return r.tagsUnchanged(ctx, put, before) }
+	_, err = r.applyWithRetry(ctx, put, isSafe)
+	for range maxRetries {
+		if missing, ok := errors.AsType[*catalog.MissingError](err); !ok || !r.relink(ctx, repo, missing.Blobs) {
+			break
+		}
+		_, err = r.applyWithRetry(ctx, put, isSafe)
+	}
+	if err != nil {
 		return err
 	}
 
+	r.replicas.Accept(repo.Path, put.Blobs)
 	r.repoLinks.Add(repo, m.Digest, int64(len(m.Raw)))
 	return nil
+}
+
+// relink lets a push complete if another image's deletion has unlinked its blobs. It links the blobs again and returns
+// true, provided that a client had found or uploaded all of them before that deletion.
+func (r *Registry) relink(ctx context.Context, repo oci.Repository, blobs []oci.Digest) bool {
+	unlinked := r.unlinkedBlobs(ctx, repo)
+	for _, d := range blobs {
+		if _, ok := unlinked[d]; !ok {
+			return false
+		}
+		defer r.replicas.BeginWrite(d)()
+	}
+	if len(r.replicas.Offered(ctx, repo.Path, blobs)) < len(blobs) || r.confirmAll(ctx, blobs) != nil {
+		return false
+	}
+
+	var links []catalog.Action
+	for _, d := range blobs {
+		links = append(links, catalog.AddRepoLink{Repository: repo.Path, Digest: d, Size: unlinked[d]})
+	}
+	return r.applyAll(ctx, links) == nil
 }
 
 // tagsUnchanged reports whether put can be retried without undoing a later push. It returns false if any of its tags

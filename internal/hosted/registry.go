@@ -35,6 +35,8 @@ type Config struct {
 	StaleTagTTL time.Duration
 	// Retention determines which tags and manifests are removed before each garbage collection. Default: none.
 	Retention []Rule
+	// UndoPeriod is how long a deletion can be undone, and how long retention then spares the image. Default 7 days.
+	UndoPeriod time.Duration
 }
 
 // Default returns the default configuration. The caller must set Node.
@@ -44,6 +46,7 @@ func Default() Config {
 		CollectInterval: 24 * time.Hour,
 		Grace:           time.Hour,
 		StaleTagTTL:     time.Hour,
+		UndoPeriod:      7 * 24 * time.Hour,
 	}
 }
 
@@ -69,7 +72,7 @@ type resolver interface {
 	Tag(ctx context.Context, repository, tag string, stale bool) (catalog.Tag, bool, error)
 	Manifest(ctx context.Context, repository string, d oci.Digest, stale bool) (*catalog.Manifest, error)
 	RepoLink(ctx context.Context, repository string, d oci.Digest, stale bool) (catalog.RepoLink, bool, error)
-	Holds(ctx context.Context, d oci.Digest, stale bool) (bool, error)
+	Usage(ctx context.Context, d oci.Digest, stale bool) (isHeld, isKept bool, _ error)
 }
 
 type lister interface {
@@ -135,6 +138,9 @@ type Registry struct {
 	pendingPulls sync.Map
 	newPulls     chan struct{} // wakes storePulls
 
+	roomRequests chan roomRequest // see MakeRoom
+	stopped      chan struct{}    // closed when Run no longer reads roomRequests
+
 	listed atomic.Pointer[imageList] // the last result of Images
 }
 
@@ -152,14 +158,19 @@ func New(cfg Config, deps Deps, log *slog.Logger) *Registry {
 		unpublished: lru.New[string, receivedBlob](maxUnpublished, unpublishedTTL),
 		newPulls:    make(chan struct{}, 1),
 		pulled:      lru.New[string, time.Time](maxRecordedPulls, 0),
+
+		roomRequests: make(chan roomRequest),
+		stopped:      make(chan struct{}),
 	}
 }
 
-// Run collects garbage at the configured interval and records pulls, until ctx is done. Agents do not call it.
+// Run collects garbage at the configured interval, records pulls and serves MakeRoom, until ctx is done. Agents do not
+// call it.
 func (r *Registry) Run(ctx context.Context) error {
-	var pulls sync.WaitGroup
-	defer pulls.Wait()
-	pulls.Go(func() { r.storePulls(ctx) })
+	var tasks sync.WaitGroup
+	defer tasks.Wait()
+	tasks.Go(func() { r.storePulls(ctx) })
+	tasks.Go(func() { r.serveRoomRequests(ctx) })
 	r.collectLoop(ctx)
 	return nil
 }

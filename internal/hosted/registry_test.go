@@ -28,6 +28,9 @@ import (
 
 const self = "n1"
 
+// undoPeriod exceeds the grace period of the replicas, but is short enough to simulate.
+const undoPeriod = 80 * time.Minute
+
 var app = oci.Repository{Upstream: "farm.internal", Path: "team/app"}
 
 // A farm is a single test node with a real catalog and blob store. It can simulate a second server that is down.
@@ -96,7 +99,7 @@ func (f *farm) Member(id string) (member.Member, bool) {
 func (f *farm) CheckOwner() error { return nil }
 
 func (f *farm) HaveRepoLinks(ctx context.Context, digests []oci.Digest) ([]bool, error) {
-	return f.HoldsAll(ctx, digests, false)
+	return f.RetainsAll(ctx, digests, false)
 }
 
 // noLinks is a repository link cache that stores nothing.
@@ -147,7 +150,9 @@ func newRegistry(t *testing.T, retention ...hosted.Rule) (*hosted.Registry, *far
 		t.Fatal(err)
 	}
 
-	r := hosted.New(hosted.Config{Node: self, Server: true, Prefix: app.Upstream, Retention: retention}, hosted.Deps{
+	settings := hosted.Config{Node: self, Server: true, Prefix: app.Upstream, Retention: retention}
+	settings.UndoPeriod = undoPeriod
+	r := hosted.New(settings, hosted.Deps{
 		Store:     store,
 		Catalog:   f,
 		Replicas:  replicator,

@@ -61,7 +61,7 @@ func (r *Registry) ResolveManifest(
 	if errors.Is(err, catalog.ErrNoQuorum) {
 		noQuorum := err
 		if m, err = r.catalog.Manifest(ctx, repo.Path, d, true); err != nil {
-			if _, found := r.repoLinks.Find(ctx, repo, d); found {
+			if _, found := r.findCachedLink(ctx, repo, d, errors.Is(err, oci.ErrNotFound)); found {
 				return "", nil
 			}
 			err = noQuorum // the replica may be stale, so "not found" is inconclusive
@@ -94,10 +94,23 @@ func (r *Registry) ResolveBlob(ctx context.Context, repo oci.Repository, d oci.D
 	return repoLink.Size, nil
 }
 
-// Holds reports whether any hosted repository has the blob or manifest d. It needs no quorum, and may miss the latest
-// pushes. It returns catalog.ErrNoQuorum if no server responds.
+// Holds reports whether any hosted repository or deleted image has the blob or manifest d. It needs no quorum, and may
+// miss the latest pushes. It returns catalog.ErrNoQuorum if no server responds.
 func (r *Registry) Holds(ctx context.Context, d oci.Digest) (bool, error) {
-	return r.catalog.Holds(ctx, d, true)
+	isHeld, isKept, err := r.catalog.Usage(ctx, d, true)
+	return isHeld || isKept, err
+}
+
+// findCachedLink is like RepoLinks.Find, but ignores the caches if a reachable server knows that d was deleted.
+func (r *Registry) findCachedLink(
+	ctx context.Context, repo oci.Repository, d oci.Digest, hasServer bool,
+) (size int64, found bool) {
+	if hasServer {
+		if _, isKept, _ := r.catalog.Usage(ctx, d, true); isKept {
+			return 0, false
+		}
+	}
+	return r.repoLinks.Find(ctx, repo, d)
 }
 
 // ConfirmLoss reports whether every known server confirms that it has no replica of the blob or manifest d. It returns
@@ -142,7 +155,11 @@ func (r *Registry) StatBlob(ctx context.Context, repo oci.Repository, d oci.Dige
 
 	mayBeCollected := !repoLink.Used && time.Since(repoLink.Since) >= r.cfg.Grace/2
 	isAtRisk := mayBeCollected || r.replicas.IsLost(d)
-	if !isAtRisk || !r.cfg.Server { // agents forward this request unless no server can accept a push
+	if !r.cfg.Server { // agents forward this request unless no server can accept a push
+		return repoLink.Size, nil
+	}
+	r.replicas.Offer(repo.Path, d)
+	if !isAtRisk {
 		return repoLink.Size, nil
 	}
 
@@ -171,7 +188,7 @@ func (r *Registry) findRepoLink(ctx context.Context, repo oci.Repository, d oci.
 	if errors.Is(err, catalog.ErrNoQuorum) {
 		noQuorum := err
 		if repoLink, found, err = r.catalog.RepoLink(ctx, repo.Path, d, true); err != nil || !found {
-			if size, cached := r.repoLinks.Find(ctx, repo, d); cached && size >= 0 {
+			if size, cached := r.findCachedLink(ctx, repo, d, err == nil); cached && size >= 0 {
 				return catalog.RepoLink{Size: size, Used: true}, nil
 			}
 			err = noQuorum // the replica may be stale, so "not found" is inconclusive

@@ -71,7 +71,7 @@ func (c Config) pullPrecision() time.Duration {
 }
 
 // Retain applies the rules in Config.Retention and reports which tags and manifests it removed or kept. It also deletes
-// outdated history records. Blobs remain until Collect runs. If dryRun is true, nothing is changed.
+// outdated history records. Restore can undo the removals. If dryRun is true, nothing is changed.
 //
 // Retain must be called on the catalog leader. It processes each repository atomically with respect to pushes and pins.
 // It returns imageapi.ErrRefused if CheckRules fails. After other errors, some removals may have been applied.
@@ -90,6 +90,7 @@ func (r *Registry) Retain(ctx context.Context, dryRun bool) (out imageapi.Retent
 	}
 
 	everPushed := sync.OnceValue(func() map[oci.Digest]bool { return pushedDigests(v) })
+	unused := sync.OnceValue(func() []bool { return r.cfg.unusedRules(v) })
 	var decisions []imageapi.Decision
 	for _, name := range v.Repositories("", math.MaxInt) {
 		if _, isImport := oci.ImportedAt(name); isImport {
@@ -103,10 +104,13 @@ func (r *Registry) Retain(ctx context.Context, dryRun bool) (out imageapi.Retent
 		}
 
 		s := r.selectKept(v, name, now, everPushed)
-		if !dryRun && len(s.actions()) > 0 {
+		if !dryRun && len(s.removal().actions())+len(s.firstPulls()) > 0 {
+			unused := unused() // before the transaction, which blocks other writes
 			err := r.transact(ctx, func(v catalog.View) ([]catalog.Action, error) {
 				s = r.selectKept(v, name, now, everPushed)
-				return s.actions(), nil
+				rm := s.removal()
+				rm.doubt = func(tag string) *imageapi.Doubt { return r.cfg.doubt(name, tag, unused) }
+				return append(r.undoably(v, rm), s.firstPulls()...), nil
 			})
 			if err != nil {
 				return out, err
@@ -214,6 +218,7 @@ func (r *Registry) selectKept(
 	s.keepOutsideReferrers(v, everPushed)
 	s.keepDigests()
 	s.keepParts()
+	s.keepRestored()
 
 	s.explain()
 	return s
@@ -365,7 +370,7 @@ func (s *selection) keepRollbackTargets(v catalog.View) {
 
 // keepOutsideReferrers retains untagged referrers whose subject is not in the repository, such as signatures in a
 // COSIGN_REPOSITORY. The subject may be an upstream image, so the rules apply to a referrer only if its subject was
-// pushed to the farm and is no longer in any repository.
+// pushed to the farm, and has been deleted for good.
 func (s *selection) keepOutsideReferrers(v catalog.View, everPushed func() map[oci.Digest]bool) {
 	for _, image := range s.versions() {
 		subject := s.byDigest[image.Digest].Subject
@@ -373,7 +378,7 @@ func (s *selection) keepOutsideReferrers(v catalog.View, everPushed func() map[o
 			continue
 		}
 
-		if v.Holds(subject) || !everPushed()[subject] {
+		if v.Retains(subject) || !everPushed()[subject] {
 			s.keep(image.Digest, "may belong to an image in another repository")
 			s.isPart[image.Digest] = true // so that it does not count toward keep_digests
 		}
@@ -468,6 +473,31 @@ func (s *selection) keepParts() {
 	}
 }
 
+// keepRestored retains the tags and manifests that were restored within Config.UndoPeriod, so that the operator has time
+// to correct the rules. It runs last, so that a dry run gives this reason only if the rules would remove the image.
+func (s *selection) keepRestored() {
+	reason := func(key string) string {
+		until := s.restored[key].Add(s.cfg.UndoPeriod)
+		if !s.now.Before(until) {
+			return ""
+		}
+		return "was restored, but the rules will remove it after " + until.Format(time.RFC3339)
+	}
+
+	for _, t := range s.tags {
+		isSignature := !subjectOfTag(t).IsZero()
+		if why := reason(restoredTagKey(s.repo.Path, t.Name)); why != "" && !isSignature {
+			s.keptTags[t.Name] = cmp.Or(s.keptTags[t.Name], why)
+			s.keep(t.Digest, why)
+		}
+	}
+	for _, m := range s.manifests {
+		if why := reason(restoredManifestKey(s.repo.Path, m.Descriptor.Digest)); why != "" {
+			s.keep(m.Descriptor.Digest, why)
+		}
+	}
+}
+
 // explain fills in s.removedTags and s.decisions.
 func (s *selection) explain() {
 	for _, t := range s.tags {
@@ -495,10 +525,10 @@ func (s *selection) decide(tag string, d oci.Digest, reason string) {
 	})
 }
 
-// actions returns the catalog actions that remove everything not retained. It also adds a pull record for each retained
-// manifest of unknown age, so that its age is measured from now.
-func (s *selection) actions() []catalog.Action {
-	actions := s.removals(s.removedTags)
+func (s *selection) removal() removal { return s.graph.removal(imageapi.ByRetention, s.removedTags) }
+
+// firstPulls returns a pull record for each retained manifest of unknown age, so that its age is measured from now.
+func (s *selection) firstPulls() (actions []catalog.Action) {
 	for d := range s.kept {
 		if s.pushed[d].IsZero() && s.pulled[d].IsZero() {
 			actions = append(actions, pulledNow(pullKey(s.repo.Path, d)))

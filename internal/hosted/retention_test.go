@@ -33,6 +33,13 @@ func (f *farm) Check(v catalog.View, action catalog.Action) error {
 	return f.registry.CheckPins(v, action)
 }
 
+func (f *farm) Surround(v catalog.View, action catalog.Action) (before, after []catalog.Action) {
+	if f.registry == nil {
+		return nil, nil
+	}
+	return f.registry.Surround(v, action)
+}
+
 func (f *farm) Pulled(repository string, d oci.Digest) {
 	if f.registry != nil {
 		f.registry.RecordPull(repository, d)

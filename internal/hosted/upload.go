@@ -97,6 +97,7 @@ func (u *receivingUpload) Commit(ctx context.Context, d oci.Digest) error {
 	r := u.registry
 	id := u.ID()
 	b := receivedBlob{u.Repository(), d, u.Offset()}
+	defer r.replicas.BeginWrite(d)()
 	r.replicas.Claim(d, id) // protect any existing replica from garbage collection
 	old, _ := r.store.Stat(d)
 	isNew := !old.Hosted && !r.store.IsQuarantined(d)
@@ -172,6 +173,7 @@ func (u *receivedUpload) Close() error { return nil }
 // publish replicates a local blob and then links it to its repository. If publish fails, the upload can be reopened and
 // committed again.
 func (r *Registry) publish(ctx context.Context, uploadID string, b receivedBlob) error {
+	defer r.replicas.BeginWrite(b.digest)()
 	if err := r.replicas.Replicate(ctx, b.digest, uploadID); err != nil {
 		return err
 	}
@@ -188,6 +190,7 @@ func (r *Registry) addRepoLink(ctx context.Context, repo oci.Repository, d oci.D
 	if _, err := r.applyWithRetry(ctx, repoLink, func() bool { return true }); err != nil {
 		return err
 	}
+	r.replicas.Offer(repo.Path, d)
 	r.repoLinks.Add(repo, d, size)
 	return nil
 }
@@ -205,6 +208,7 @@ func (r *Registry) Mount(ctx context.Context, repo, from oci.Repository, d oci.D
 		return false, nil
 	}
 
+	defer r.replicas.BeginWrite(d)()
 	size, found, err := r.sizeIn(ctx, from, d)
 	if err != nil || !found {
 		return false, err
@@ -230,6 +234,6 @@ func (r *Registry) sizeIn(ctx context.Context, from oci.Repository, d oci.Digest
 	if err != nil {
 		return 0, false, nil
 	}
-	found, err = r.catalog.Holds(ctx, d, false)
+	found, _, err = r.catalog.Usage(ctx, d, false)
 	return info.Size, found, err
 }

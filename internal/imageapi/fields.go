@@ -1,6 +1,7 @@
 package imageapi
 
 import (
+	"cmp"
 	"encoding/json"
 	"fmt"
 	"maps"
@@ -26,6 +27,8 @@ func (c Command) Fields() []string {
 		return []string{"images", "reason", "keep_pins"}
 	case List:
 		return []string{"kind"}
+	case ListDeleted, EraseDeleted:
+		return nil
 	default:
 		return []string{"images"}
 	}
@@ -46,7 +49,8 @@ func (c Command) CheckFields(q Request) error {
 	accepted := c.Fields()
 	for _, name := range slices.Sorted(maps.Keys(given)) {
 		if !slices.Contains(accepted, name) {
-			return fmt.Errorf("%w field %q: %s accepts only %s", ErrInvalid, name, c, strings.Join(accepted, ", "))
+			return fmt.Errorf("%w field %q: %s accepts only %s", ErrInvalid, name, c,
+				cmp.Or(strings.Join(accepted, ", "), "an empty request"))
 		}
 	}
 	return nil

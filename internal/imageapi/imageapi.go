@@ -42,6 +42,10 @@ const (
 	Previous     Command = "previous"
 	Retag        Command = "retag"
 	Remove       Command = "remove"
+	ListDeleted  Command = "list-deleted"
+	Restore      Command = "restore"
+	Erase        Command = "erase"
+	EraseDeleted Command = "erase-deleted"
 	SetBlock     Command = "block"
 	Unblock      Command = "unblock"
 )
@@ -114,6 +118,14 @@ type Result struct {
 	Replaced []Replacement `json:"replaced,omitempty"`
 	// RemovalRecorded indicates that the catalog has recorded a cached image's removal for the hosts that missed it.
 	RemovalRecorded bool `json:"removal_recorded,omitempty"`
+	// RestorableUntil is when the deletion of a hosted or imported image becomes permanent. It is zero if a catalog
+	// leader from an earlier release has deleted the image.
+	RestorableUntil time.Time `json:"restorable_until,omitzero"`
+	// Deleted lists the images that can be restored, most recently deleted first.
+	Deleted []Deletion `json:"deleted,omitempty"`
+	// Skipped lists the tags that Restore left unchanged, with the digests that they had before their deletion.
+	Skipped []oci.Image `json:"skipped,omitempty"`
+	Erasure *Erasure    `json:"erasure,omitempty"`
 	// Started indicates that warming has begun. It is false if too few hosts can store the images.
 	Started bool `json:"started,omitempty"`
 	// Hosts reports the progress of each host being warmed, sorted by ID.

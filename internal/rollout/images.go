@@ -284,7 +284,13 @@ func (o *Operator) Remove(ctx context.Context, q imageapi.Request) (out imageapi
 	image := images[0]
 	if o.kindOf(image) == imageapi.Hosted {
 		removed, err := o.commit(ctx, change{Kind: changeRemove, Images: images[:1]})
-		return o.describe(withNames(removed)...), err
+		if err != nil {
+			return out, err
+		}
+
+		out = o.describe(withNames(removed)...)
+		out.RestorableUntil = o.deps.Hosted.RestorableUntil(ctx, removed[len(removed)-1])
+		return out, nil
 	}
 	if out, err := o.removeImport(ctx, p, image); !errors.Is(err, oci.ErrNotFound) {
 		return out, err

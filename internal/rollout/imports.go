@@ -270,6 +270,7 @@ func (o *Operator) removeImport(ctx context.Context, p *imagePlan, image oci.Ima
 	}
 
 	out = o.describe(o.asImported(removed)...)
+	out.RestorableUntil = o.deps.Hosted.RestorableUntil(ctx, removed[len(removed)-1])
 	out.Failed = failed
 	return out, nil
 }

@@ -35,6 +35,7 @@ type change struct {
 	Public     []oci.Image
 	RolledBack []oci.Image
 	Parts      []oci.Digest
+	Deleted    oci.Image
 }
 
 const (

@@ -150,7 +150,7 @@ func (o *Operator) resolveName(ctx context.Context, text string) (oci.Image, err
 		imageapi.ErrInvalid, short, len(known), image.Repository)
 }
 
-// knownDigests returns the digests of stored, blocked and previously pinned images in the image's repository.
+// knownDigests returns the digests of the repository's stored, deleted, blocked and previously pinned images.
 func (o *Operator) knownDigests(ctx context.Context, image oci.Image) (map[oci.Digest]bool, error) {
 	all := filter{image: oci.Image{Repository: image.Repository}}
 	listed, err := o.list(ctx, o.follower.latest().plan, o.kindOf(image), all)
@@ -161,6 +161,9 @@ func (o *Operator) knownDigests(ctx context.Context, image oci.Image) (map[oci.D
 	known := map[oci.Digest]bool{}
 	for _, i := range listed.Images {
 		known[i.Name.Digest] = true
+	}
+	for _, d := range o.deps.Hosted.DeletedDigests(image.Repository) {
+		known[d] = true
 	}
 	for _, b := range o.follower.latest().plan.Blocks {
 		if b.Name.Repository == image.Repository {

@@ -254,12 +254,16 @@ func withNames(names []oci.Image) (images []imageapi.Image) {
 
 // commit asks the leader to apply a change. For a removal, it returns the removed names.
 func (o *Operator) commit(ctx context.Context, q change) (removed []oci.Image, _ error) {
-	q.Node = o.deps.Members.Self().ID
-	r, err := invokeLeader(ctx, o.client, callChange, q.encode())
+	r, err := o.send(ctx, q)
 	if err != nil {
 		return nil, err
 	}
 	return parseAll(r.GetRemoved(), oci.ParseImage)
+}
+
+func (o *Operator) send(ctx context.Context, q change) (*rolloutpb.ChangeReply, error) {
+	q.Node = o.deps.Members.Self().ID
+	return invokeLeader(ctx, o.client, callChange, q.encode())
 }
 
 // publish commits a change and waits until all reachable members have stored the new plan. After it returns, the change
@@ -268,22 +272,26 @@ func (o *Operator) publish(ctx context.Context, q change) (imageapi.Result, erro
 	if _, err := o.commit(ctx, q); err != nil {
 		return imageapi.Result{}, err
 	}
+	return o.announce(ctx, q.Images), nil
+}
 
+// announce implements publish for a change to the given images that has just been committed.
+func (o *Operator) announce(ctx context.Context, images []oci.Image) imageapi.Result {
 	changed := time.Now()
-	synced := invokeAll(ctx, o.client, o.members(nil), callSync, &rolloutpb.SyncRequest{Images: oci.Strings(q.Images)})
+	synced := invokeAll(ctx, o.client, o.members(nil), callSync, &rolloutpb.SyncRequest{Images: oci.Strings(images)})
 	failed := failures(synced)
 	if len(failed) > 0 {
 		_ = sleep.For(ctx, planTTL-time.Since(changed))
 	}
 
-	out := o.describe(withNames(q.Images)...)
+	out := o.describe(withNames(images)...)
 	out.Failed = failed
 	out.Engines = engines(synced)
 	for i, image := range out.Images {
 		out.Images[i].Private = o.deps.Images.NeedsCredentials(ctx, image.Name)
 	}
 
-	return out, nil
+	return out
 }
 
 // Pin pins the tags in q.Images for q.TTLSeconds, or indefinitely if q.TTLSeconds is zero. If a name has no digest, Pin

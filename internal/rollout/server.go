@@ -208,6 +208,9 @@ func (s *server) Change(ctx context.Context, q *rolloutpb.ChangeRequest) (*rollo
 		return nil, err
 	}
 	c.Node = callerID(ctx, c.Node)
+	if deleted, err := s.leader.changeDeleted(ctx, c); deleted != nil || err != nil {
+		return &rolloutpb.ChangeReply{Deleted: deleted}, err
+	}
 	removed, err := s.leader.apply(ctx, c)
 	return &rolloutpb.ChangeReply{Removed: oci.Strings(removed)}, err
 }

@@ -65,6 +65,7 @@ func (c change) encode() *rolloutpb.ChangeRequest {
 		Parts:      oci.Strings(c.Parts),
 		Public:     oci.Strings(c.Public),
 		RolledBack: oci.Strings(c.RolledBack),
+		Deleted:    optionalText(c.Deleted),
 	}
 
 	if b := c.Block; !b.Digest.IsZero() {
@@ -90,6 +91,7 @@ func decodeChange(q *rolloutpb.ChangeRequest) (change, error) {
 	parts, partsErr := parseAll(q.GetParts(), oci.ParseDigest)
 	public, publicErr := parseAll(q.GetPublic(), oci.ParseImage)
 	rolledBack, rolledBackErr := parseAll(q.GetRolledBack(), oci.ParseImage)
+	deleted, deletedErr := parseOptional(q.GetDeleted())
 	block, blockErr := decodeBlock(q.GetBlock())
 
 	return change{
@@ -111,7 +113,8 @@ func decodeChange(q *rolloutpb.ChangeRequest) (change, error) {
 		Parts:      parts,
 		Public:     public,
 		RolledBack: rolledBack,
-	}, errors.Join(imagesErr, pinsErr, endedErr, partsErr, publicErr, rolledBackErr, blockErr)
+		Deleted:    deleted,
+	}, errors.Join(imagesErr, pinsErr, endedErr, partsErr, publicErr, rolledBackErr, deletedErr, blockErr)
 }
 
 func decodeBlock(b *rolloutpb.Block) (imageapi.Block, error) {

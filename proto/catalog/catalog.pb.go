@@ -1217,13 +1217,14 @@ type QueryResult struct {
 	Used          bool                   `protobuf:"varint,7,opt,name=used,proto3" json:"used,omitempty"` // a manifest in the repository references the blob
 	Pin           *Pin                   `protobuf:"bytes,8,opt,name=pin,proto3" json:"pin,omitempty"`
 	Value         []byte                 `protobuf:"bytes,9,opt,name=value,proto3" json:"value,omitempty"`
-	Holds         []bool                 `protobuf:"varint,11,rep,packed,name=holds,proto3" json:"holds,omitempty"` // for each digest of the query, whether any repository has it
+	Holds         []bool                 `protobuf:"varint,11,rep,packed,name=holds,proto3" json:"holds,omitempty"` // for each digest of the query, whether any repository or deleted image has it
 	RepoLinks     []*RepoLink            `protobuf:"bytes,12,rep,name=repo_links,json=repoLinks,proto3" json:"repo_links,omitempty"`
 	Next          *RepoLink              `protobuf:"bytes,13,opt,name=next,proto3" json:"next,omitempty"` // exclusive cursor for the next page; unset on the last page
 	Settings      []*Setting             `protobuf:"bytes,14,rep,name=settings,proto3" json:"settings,omitempty"`
 	More          bool                   `protobuf:"varint,15,opt,name=more,proto3" json:"more,omitempty"`                                     // more settings follow this page
 	SettingIndex  uint64                 `protobuf:"varint,16,opt,name=setting_index,json=settingIndex,proto3" json:"setting_index,omitempty"` // log index of the setting's last change
 	Pins          []*Pin                 `protobuf:"bytes,10,rep,name=pins,proto3" json:"pins,omitempty"`
+	Kept          bool                   `protobuf:"varint,17,opt,name=kept,proto3" json:"kept,omitempty"` // for KIND_HOLDS: a deleted image that can be restored has the digest
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1368,6 +1369,13 @@ func (x *QueryResult) GetPins() []*Pin {
 		return x.Pins
 	}
 	return nil
+}
+
+func (x *QueryResult) GetKept() bool {
+	if x != nil {
+		return x.Kept
+	}
+	return false
 }
 
 type QueryReply struct {
@@ -1625,7 +1633,7 @@ const file_proto_catalog_catalog_proto_rawDesc = "" +
 	"\x0eKIND_HOLDS_ALL\x10\f\x12\x0f\n" +
 	"\vKIND_UNUSED\x10\r\x12\x11\n" +
 	"\rKIND_SETTINGS\x10\x0e\x12\x11\n" +
-	"\rKIND_REPLACED\x10\x0f\"\xdc\x04\n" +
+	"\rKIND_REPLACED\x10\x0f\"\xf0\x04\n" +
 	"\vQueryResult\x12\x14\n" +
 	"\x05found\x18\x01 \x01(\bR\x05found\x12\x14\n" +
 	"\x05index\x18\x02 \x01(\x04R\x05index\x12)\n" +
@@ -1644,7 +1652,8 @@ const file_proto_catalog_catalog_proto_rawDesc = "" +
 	"\x04more\x18\x0f \x01(\bR\x04more\x12#\n" +
 	"\rsetting_index\x18\x10 \x01(\x04R\fsettingIndex\x12)\n" +
 	"\x04pins\x18\n" +
-	" \x03(\v2\x15.pullonce.catalog.PinR\x04pins\"{\n" +
+	" \x03(\v2\x15.pullonce.catalog.PinR\x04pins\x12\x12\n" +
+	"\x04kept\x18\x11 \x01(\bR\x04kept\"{\n" +
 	"\n" +
 	"QueryReply\x126\n" +
 	"\bredirect\x18\x01 \x01(\v2\x1a.pullonce.catalog.RedirectR\bredirect\x125\n" +

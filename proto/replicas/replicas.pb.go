@@ -687,6 +687,146 @@ func (x *CollectReply) GetKept() int64 {
 	return 0
 }
 
+type RemoveRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Digests       []string               `protobuf:"bytes,1,rep,name=digests,proto3" json:"digests,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RemoveRequest) Reset() {
+	*x = RemoveRequest{}
+	mi := &file_proto_replicas_replicas_proto_msgTypes[13]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RemoveRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RemoveRequest) ProtoMessage() {}
+
+func (x *RemoveRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_proto_replicas_replicas_proto_msgTypes[13]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RemoveRequest.ProtoReflect.Descriptor instead.
+func (*RemoveRequest) Descriptor() ([]byte, []int) {
+	return file_proto_replicas_replicas_proto_rawDescGZIP(), []int{13}
+}
+
+func (x *RemoveRequest) GetDigests() []string {
+	if x != nil {
+		return x.Digests
+	}
+	return nil
+}
+
+type PendingRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Digests       []string               `protobuf:"bytes,1,rep,name=digests,proto3" json:"digests,omitempty"`
+	Repository    string                 `protobuf:"bytes,2,opt,name=repository,proto3" json:"repository,omitempty"` // selects the blobs that clients have found there; if empty, the blobs being written
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *PendingRequest) Reset() {
+	*x = PendingRequest{}
+	mi := &file_proto_replicas_replicas_proto_msgTypes[14]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *PendingRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*PendingRequest) ProtoMessage() {}
+
+func (x *PendingRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_proto_replicas_replicas_proto_msgTypes[14]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use PendingRequest.ProtoReflect.Descriptor instead.
+func (*PendingRequest) Descriptor() ([]byte, []int) {
+	return file_proto_replicas_replicas_proto_rawDescGZIP(), []int{14}
+}
+
+func (x *PendingRequest) GetDigests() []string {
+	if x != nil {
+		return x.Digests
+	}
+	return nil
+}
+
+func (x *PendingRequest) GetRepository() string {
+	if x != nil {
+		return x.Repository
+	}
+	return ""
+}
+
+type PendingReply struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Pending       []bool                 `protobuf:"varint,1,rep,packed,name=pending,proto3" json:"pending,omitempty"` // in the order of the request
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *PendingReply) Reset() {
+	*x = PendingReply{}
+	mi := &file_proto_replicas_replicas_proto_msgTypes[15]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *PendingReply) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*PendingReply) ProtoMessage() {}
+
+func (x *PendingReply) ProtoReflect() protoreflect.Message {
+	mi := &file_proto_replicas_replicas_proto_msgTypes[15]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use PendingReply.ProtoReflect.Descriptor instead.
+func (*PendingReply) Descriptor() ([]byte, []int) {
+	return file_proto_replicas_replicas_proto_rawDescGZIP(), []int{15}
+}
+
+func (x *PendingReply) GetPending() []bool {
+	if x != nil {
+		return x.Pending
+	}
+	return nil
+}
+
 type ConfirmLossRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Digest        string                 `protobuf:"bytes,1,opt,name=digest,proto3" json:"digest,omitempty"`
@@ -697,7 +837,7 @@ type ConfirmLossRequest struct {
 
 func (x *ConfirmLossRequest) Reset() {
 	*x = ConfirmLossRequest{}
-	mi := &file_proto_replicas_replicas_proto_msgTypes[13]
+	mi := &file_proto_replicas_replicas_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -709,7 +849,7 @@ func (x *ConfirmLossRequest) String() string {
 func (*ConfirmLossRequest) ProtoMessage() {}
 
 func (x *ConfirmLossRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_replicas_replicas_proto_msgTypes[13]
+	mi := &file_proto_replicas_replicas_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -722,7 +862,7 @@ func (x *ConfirmLossRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConfirmLossRequest.ProtoReflect.Descriptor instead.
 func (*ConfirmLossRequest) Descriptor() ([]byte, []int) {
-	return file_proto_replicas_replicas_proto_rawDescGZIP(), []int{13}
+	return file_proto_replicas_replicas_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *ConfirmLossRequest) GetDigest() string {
@@ -749,7 +889,7 @@ type ConfirmLossReply struct {
 
 func (x *ConfirmLossReply) Reset() {
 	*x = ConfirmLossReply{}
-	mi := &file_proto_replicas_replicas_proto_msgTypes[14]
+	mi := &file_proto_replicas_replicas_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -761,7 +901,7 @@ func (x *ConfirmLossReply) String() string {
 func (*ConfirmLossReply) ProtoMessage() {}
 
 func (x *ConfirmLossReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_replicas_replicas_proto_msgTypes[14]
+	mi := &file_proto_replicas_replicas_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -774,7 +914,7 @@ func (x *ConfirmLossReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConfirmLossReply.ProtoReflect.Descriptor instead.
 func (*ConfirmLossReply) Descriptor() ([]byte, []int) {
-	return file_proto_replicas_replicas_proto_rawDescGZIP(), []int{14}
+	return file_proto_replicas_replicas_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *ConfirmLossReply) GetLost() bool {
@@ -803,7 +943,7 @@ type Part_Head struct {
 
 func (x *Part_Head) Reset() {
 	*x = Part_Head{}
-	mi := &file_proto_replicas_replicas_proto_msgTypes[15]
+	mi := &file_proto_replicas_replicas_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -815,7 +955,7 @@ func (x *Part_Head) String() string {
 func (*Part_Head) ProtoMessage() {}
 
 func (x *Part_Head) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_replicas_replicas_proto_msgTypes[15]
+	mi := &file_proto_replicas_replicas_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -909,7 +1049,16 @@ const file_proto_replicas_replicas_proto_rawDesc = "" +
 	"\x05blobs\x18\x01 \x01(\x03R\x05blobs\x12\x14\n" +
 	"\x05bytes\x18\x02 \x01(\x03R\x05bytes\x12\x14\n" +
 	"\x05young\x18\x03 \x01(\x03R\x05young\x12\x12\n" +
-	"\x04kept\x18\x04 \x01(\x03R\x04kept\"L\n" +
+	"\x04kept\x18\x04 \x01(\x03R\x04kept\")\n" +
+	"\rRemoveRequest\x12\x18\n" +
+	"\adigests\x18\x01 \x03(\tR\adigests\"J\n" +
+	"\x0ePendingRequest\x12\x18\n" +
+	"\adigests\x18\x01 \x03(\tR\adigests\x12\x1e\n" +
+	"\n" +
+	"repository\x18\x02 \x01(\tR\n" +
+	"repository\"(\n" +
+	"\fPendingReply\x12\x18\n" +
+	"\apending\x18\x01 \x03(\bR\apending\"L\n" +
 	"\x12ConfirmLossRequest\x12\x16\n" +
 	"\x06digest\x18\x01 \x01(\tR\x06digest\x12\x1e\n" +
 	"\n" +
@@ -917,7 +1066,7 @@ const file_proto_replicas_replicas_proto_rawDesc = "" +
 	"repository\"H\n" +
 	"\x10ConfirmLossReply\x12\x12\n" +
 	"\x04lost\x18\x01 \x01(\bR\x04lost\x12 \n" +
-	"\vunavailable\x18\x02 \x01(\bR\vunavailable2\xeb\x04\n" +
+	"\vunavailable\x18\x02 \x01(\bR\vunavailable2\x87\x06\n" +
 	"\bReplicas\x12F\n" +
 	"\x04List\x12\x1e.pullonce.replicas.ListRequest\x1a\x1c.pullonce.replicas.ListReply0\x01\x12D\n" +
 	"\x04Keep\x12\x1e.pullonce.replicas.KeepRequest\x1a\x1c.pullonce.replicas.KeepReply\x12A\n" +
@@ -925,7 +1074,9 @@ const file_proto_replicas_replicas_proto_rawDesc = "" +
 	"\x05Fetch\x12\x1f.pullonce.replicas.FetchRequest\x1a\x17.pullonce.replicas.Part0\x01\x12S\n" +
 	"\tReadRange\x12#.pullonce.replicas.ReadRangeRequest\x1a!.pullonce.replicas.ReadRangeReply\x12J\n" +
 	"\x06Verify\x12 .pullonce.replicas.VerifyRequest\x1a\x1e.pullonce.replicas.VerifyReply\x12M\n" +
-	"\aCollect\x12!.pullonce.replicas.CollectRequest\x1a\x1f.pullonce.replicas.CollectReply\x12Y\n" +
+	"\aCollect\x12!.pullonce.replicas.CollectRequest\x1a\x1f.pullonce.replicas.CollectReply\x12K\n" +
+	"\x06Remove\x12 .pullonce.replicas.RemoveRequest\x1a\x1f.pullonce.replicas.CollectReply\x12M\n" +
+	"\aPending\x12!.pullonce.replicas.PendingRequest\x1a\x1f.pullonce.replicas.PendingReply\x12Y\n" +
 	"\vConfirmLoss\x12%.pullonce.replicas.ConfirmLossRequest\x1a#.pullonce.replicas.ConfirmLossReplyB8Z6github.com/pullonce/pullonce/proto/replicas;replicaspbb\x06proto3"
 
 var (
@@ -940,7 +1091,7 @@ func file_proto_replicas_replicas_proto_rawDescGZIP() []byte {
 	return file_proto_replicas_replicas_proto_rawDescData
 }
 
-var file_proto_replicas_replicas_proto_msgTypes = make([]protoimpl.MessageInfo, 16)
+var file_proto_replicas_replicas_proto_msgTypes = make([]protoimpl.MessageInfo, 19)
 var file_proto_replicas_replicas_proto_goTypes = []any{
 	(*ListRequest)(nil),        // 0: pullonce.replicas.ListRequest
 	(*ListReply)(nil),          // 1: pullonce.replicas.ListReply
@@ -955,12 +1106,15 @@ var file_proto_replicas_replicas_proto_goTypes = []any{
 	(*VerifyReply)(nil),        // 10: pullonce.replicas.VerifyReply
 	(*CollectRequest)(nil),     // 11: pullonce.replicas.CollectRequest
 	(*CollectReply)(nil),       // 12: pullonce.replicas.CollectReply
-	(*ConfirmLossRequest)(nil), // 13: pullonce.replicas.ConfirmLossRequest
-	(*ConfirmLossReply)(nil),   // 14: pullonce.replicas.ConfirmLossReply
-	(*Part_Head)(nil),          // 15: pullonce.replicas.Part.Head
+	(*RemoveRequest)(nil),      // 13: pullonce.replicas.RemoveRequest
+	(*PendingRequest)(nil),     // 14: pullonce.replicas.PendingRequest
+	(*PendingReply)(nil),       // 15: pullonce.replicas.PendingReply
+	(*ConfirmLossRequest)(nil), // 16: pullonce.replicas.ConfirmLossRequest
+	(*ConfirmLossReply)(nil),   // 17: pullonce.replicas.ConfirmLossReply
+	(*Part_Head)(nil),          // 18: pullonce.replicas.Part.Head
 }
 var file_proto_replicas_replicas_proto_depIdxs = []int32{
-	15, // 0: pullonce.replicas.Part.head:type_name -> pullonce.replicas.Part.Head
+	18, // 0: pullonce.replicas.Part.head:type_name -> pullonce.replicas.Part.Head
 	0,  // 1: pullonce.replicas.Replicas.List:input_type -> pullonce.replicas.ListRequest
 	2,  // 2: pullonce.replicas.Replicas.Keep:input_type -> pullonce.replicas.KeepRequest
 	4,  // 3: pullonce.replicas.Replicas.Store:input_type -> pullonce.replicas.Part
@@ -968,17 +1122,21 @@ var file_proto_replicas_replicas_proto_depIdxs = []int32{
 	7,  // 5: pullonce.replicas.Replicas.ReadRange:input_type -> pullonce.replicas.ReadRangeRequest
 	9,  // 6: pullonce.replicas.Replicas.Verify:input_type -> pullonce.replicas.VerifyRequest
 	11, // 7: pullonce.replicas.Replicas.Collect:input_type -> pullonce.replicas.CollectRequest
-	13, // 8: pullonce.replicas.Replicas.ConfirmLoss:input_type -> pullonce.replicas.ConfirmLossRequest
-	1,  // 9: pullonce.replicas.Replicas.List:output_type -> pullonce.replicas.ListReply
-	3,  // 10: pullonce.replicas.Replicas.Keep:output_type -> pullonce.replicas.KeepReply
-	5,  // 11: pullonce.replicas.Replicas.Store:output_type -> pullonce.replicas.StoreReply
-	4,  // 12: pullonce.replicas.Replicas.Fetch:output_type -> pullonce.replicas.Part
-	8,  // 13: pullonce.replicas.Replicas.ReadRange:output_type -> pullonce.replicas.ReadRangeReply
-	10, // 14: pullonce.replicas.Replicas.Verify:output_type -> pullonce.replicas.VerifyReply
-	12, // 15: pullonce.replicas.Replicas.Collect:output_type -> pullonce.replicas.CollectReply
-	14, // 16: pullonce.replicas.Replicas.ConfirmLoss:output_type -> pullonce.replicas.ConfirmLossReply
-	9,  // [9:17] is the sub-list for method output_type
-	1,  // [1:9] is the sub-list for method input_type
+	13, // 8: pullonce.replicas.Replicas.Remove:input_type -> pullonce.replicas.RemoveRequest
+	14, // 9: pullonce.replicas.Replicas.Pending:input_type -> pullonce.replicas.PendingRequest
+	16, // 10: pullonce.replicas.Replicas.ConfirmLoss:input_type -> pullonce.replicas.ConfirmLossRequest
+	1,  // 11: pullonce.replicas.Replicas.List:output_type -> pullonce.replicas.ListReply
+	3,  // 12: pullonce.replicas.Replicas.Keep:output_type -> pullonce.replicas.KeepReply
+	5,  // 13: pullonce.replicas.Replicas.Store:output_type -> pullonce.replicas.StoreReply
+	4,  // 14: pullonce.replicas.Replicas.Fetch:output_type -> pullonce.replicas.Part
+	8,  // 15: pullonce.replicas.Replicas.ReadRange:output_type -> pullonce.replicas.ReadRangeReply
+	10, // 16: pullonce.replicas.Replicas.Verify:output_type -> pullonce.replicas.VerifyReply
+	12, // 17: pullonce.replicas.Replicas.Collect:output_type -> pullonce.replicas.CollectReply
+	12, // 18: pullonce.replicas.Replicas.Remove:output_type -> pullonce.replicas.CollectReply
+	15, // 19: pullonce.replicas.Replicas.Pending:output_type -> pullonce.replicas.PendingReply
+	17, // 20: pullonce.replicas.Replicas.ConfirmLoss:output_type -> pullonce.replicas.ConfirmLossReply
+	11, // [11:21] is the sub-list for method output_type
+	1,  // [1:11] is the sub-list for method input_type
 	1,  // [1:1] is the sub-list for extension type_name
 	1,  // [1:1] is the sub-list for extension extendee
 	0,  // [0:1] is the sub-list for field type_name
@@ -995,7 +1153,7 @@ func file_proto_replicas_replicas_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_proto_replicas_replicas_proto_rawDesc), len(file_proto_replicas_replicas_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   16,
+			NumMessages:   19,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

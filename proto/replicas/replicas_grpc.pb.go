@@ -31,6 +31,8 @@ const (
 	Replicas_ReadRange_FullMethodName   = "/pullonce.replicas.Replicas/ReadRange"
 	Replicas_Verify_FullMethodName      = "/pullonce.replicas.Replicas/Verify"
 	Replicas_Collect_FullMethodName     = "/pullonce.replicas.Replicas/Collect"
+	Replicas_Remove_FullMethodName      = "/pullonce.replicas.Replicas/Remove"
+	Replicas_Pending_FullMethodName     = "/pullonce.replicas.Replicas/Pending"
 	Replicas_ConfirmLoss_FullMethodName = "/pullonce.replicas.Replicas/ConfirmLoss"
 )
 
@@ -52,6 +54,10 @@ type ReplicasClient interface {
 	Verify(ctx context.Context, in *VerifyRequest, opts ...grpc.CallOption) (*VerifyReply, error)
 	// Collect deletes the server's hosted blobs that have no repository link.
 	Collect(ctx context.Context, in *CollectRequest, opts ...grpc.CallOption) (*CollectReply, error)
+	// Remove is like Collect for the given blobs, but spares only those that a push in progress is writing.
+	Remove(ctx context.Context, in *RemoveRequest, opts ...grpc.CallOption) (*CollectReply, error)
+	// Pending reports on which of the given blobs the server's pushes depend.
+	Pending(ctx context.Context, in *PendingRequest, opts ...grpc.CallOption) (*PendingReply, error)
 	// ConfirmLoss reports whether every known server confirms that it has no replica of a blob. Agents may call it.
 	ConfirmLoss(ctx context.Context, in *ConfirmLossRequest, opts ...grpc.CallOption) (*ConfirmLossReply, error)
 }
@@ -155,6 +161,26 @@ func (c *replicasClient) Collect(ctx context.Context, in *CollectRequest, opts .
 	return out, nil
 }
 
+func (c *replicasClient) Remove(ctx context.Context, in *RemoveRequest, opts ...grpc.CallOption) (*CollectReply, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(CollectReply)
+	err := c.cc.Invoke(ctx, Replicas_Remove_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *replicasClient) Pending(ctx context.Context, in *PendingRequest, opts ...grpc.CallOption) (*PendingReply, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(PendingReply)
+	err := c.cc.Invoke(ctx, Replicas_Pending_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *replicasClient) ConfirmLoss(ctx context.Context, in *ConfirmLossRequest, opts ...grpc.CallOption) (*ConfirmLossReply, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(ConfirmLossReply)
@@ -183,6 +209,10 @@ type ReplicasServer interface {
 	Verify(context.Context, *VerifyRequest) (*VerifyReply, error)
 	// Collect deletes the server's hosted blobs that have no repository link.
 	Collect(context.Context, *CollectRequest) (*CollectReply, error)
+	// Remove is like Collect for the given blobs, but spares only those that a push in progress is writing.
+	Remove(context.Context, *RemoveRequest) (*CollectReply, error)
+	// Pending reports on which of the given blobs the server's pushes depend.
+	Pending(context.Context, *PendingRequest) (*PendingReply, error)
 	// ConfirmLoss reports whether every known server confirms that it has no replica of a blob. Agents may call it.
 	ConfirmLoss(context.Context, *ConfirmLossRequest) (*ConfirmLossReply, error)
 	mustEmbedUnimplementedReplicasServer()
@@ -215,6 +245,12 @@ func (UnimplementedReplicasServer) Verify(context.Context, *VerifyRequest) (*Ver
 }
 func (UnimplementedReplicasServer) Collect(context.Context, *CollectRequest) (*CollectReply, error) {
 	return nil, status.Error(codes.Unimplemented, "method Collect not implemented")
+}
+func (UnimplementedReplicasServer) Remove(context.Context, *RemoveRequest) (*CollectReply, error) {
+	return nil, status.Error(codes.Unimplemented, "method Remove not implemented")
+}
+func (UnimplementedReplicasServer) Pending(context.Context, *PendingRequest) (*PendingReply, error) {
+	return nil, status.Error(codes.Unimplemented, "method Pending not implemented")
 }
 func (UnimplementedReplicasServer) ConfirmLoss(context.Context, *ConfirmLossRequest) (*ConfirmLossReply, error) {
 	return nil, status.Error(codes.Unimplemented, "method ConfirmLoss not implemented")
@@ -341,6 +377,42 @@ func _Replicas_Collect_Handler(srv interface{}, ctx context.Context, dec func(in
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Replicas_Remove_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(RemoveRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(ReplicasServer).Remove(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Replicas_Remove_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(ReplicasServer).Remove(ctx, req.(*RemoveRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Replicas_Pending_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(PendingRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(ReplicasServer).Pending(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Replicas_Pending_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(ReplicasServer).Pending(ctx, req.(*PendingRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _Replicas_ConfirmLoss_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(ConfirmLossRequest)
 	if err := dec(in); err != nil {
@@ -381,6 +453,14 @@ var Replicas_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "Collect",
 			Handler:    _Replicas_Collect_Handler,
+		},
+		{
+			MethodName: "Remove",
+			Handler:    _Replicas_Remove_Handler,
+		},
+		{
+			MethodName: "Pending",
+			Handler:    _Replicas_Pending_Handler,
 		},
 		{
 			MethodName: "ConfirmLoss",

@@ -92,6 +92,9 @@ const (
 	ChangeRequest_KIND_UNBLOCK       ChangeRequest_Kind = 12
 	ChangeRequest_KIND_SET_TAGS      ChangeRequest_Kind = 13 // sets tags on hosted and imported images
 	ChangeRequest_KIND_REMOVE_IMPORT ChangeRequest_Kind = 14 // removes an imported image with its pins and warm-up jobs
+	ChangeRequest_KIND_RESTORE       ChangeRequest_Kind = 15 // undoes a deletion
+	ChangeRequest_KIND_ERASE         ChangeRequest_Kind = 16 // permanently deletes a hosted, imported or deleted image
+	ChangeRequest_KIND_ERASE_DELETED ChangeRequest_Kind = 17 // makes all deletions permanent
 )
 
 // Enum value maps for ChangeRequest_Kind.
@@ -112,6 +115,9 @@ var (
 		12: "KIND_UNBLOCK",
 		13: "KIND_SET_TAGS",
 		14: "KIND_REMOVE_IMPORT",
+		15: "KIND_RESTORE",
+		16: "KIND_ERASE",
+		17: "KIND_ERASE_DELETED",
 	}
 	ChangeRequest_Kind_value = map[string]int32{
 		"KIND_UNSPECIFIED":   0,
@@ -129,6 +135,9 @@ var (
 		"KIND_UNBLOCK":       12,
 		"KIND_SET_TAGS":      13,
 		"KIND_REMOVE_IMPORT": 14,
+		"KIND_RESTORE":       15,
+		"KIND_ERASE":         16,
+		"KIND_ERASE_DELETED": 17,
 	}
 )
 
@@ -1425,25 +1434,27 @@ func (x *Block) GetRepositories() []string {
 }
 
 type ChangeRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Kind          ChangeRequest_Kind     `protobuf:"varint,1,opt,name=kind,proto3,enum=pullonce.rollout.ChangeRequest_Kind" json:"kind,omitempty"`
-	Images        []string               `protobuf:"bytes,2,rep,name=images,proto3" json:"images,omitempty"`
-	Node          string                 `protobuf:"bytes,3,opt,name=node,proto3" json:"node,omitempty"`                                // ID of the caller; ignored when the caller has a certificate
-	User          string                 `protobuf:"bytes,4,opt,name=user,proto3" json:"user,omitempty"`                                // pin, hold: the deployer's user name; empty for an operator
-	DurationNs    int64                  `protobuf:"varint,5,opt,name=duration_ns,json=durationNs,proto3" json:"duration_ns,omitempty"` // pin, warm: 0 means no expiry
-	IfPinned      []string               `protobuf:"bytes,6,rep,name=if_pinned,json=ifPinned,proto3" json:"if_pinned,omitempty"`        // pin: fail if these pins have changed
-	Hosts         *Hosts                 `protobuf:"bytes,7,opt,name=hosts,proto3" json:"hosts,omitempty"`                              // warm, keep
-	Platforms     []string               `protobuf:"bytes,8,rep,name=platforms,proto3" json:"platforms,omitempty"`                      // warm, keep
-	Engine        bool                   `protobuf:"varint,9,opt,name=engine,proto3" json:"engine,omitempty"`                           // warm, keep: the engines pull the images too
-	Parallel      int64                  `protobuf:"varint,10,opt,name=parallel,proto3" json:"parallel,omitempty"`                      // warm, keep: how many engines may pull at the same time; 0 means no limit
-	Extend        bool                   `protobuf:"varint,11,opt,name=extend,proto3" json:"extend,omitempty"`                          // warm: do not shorten an existing warm-up job
-	Automatic     bool                   `protobuf:"varint,12,opt,name=automatic,proto3" json:"automatic,omitempty"`                    // warm: triggered by a push
-	Replace       bool                   `protobuf:"varint,13,opt,name=replace,proto3" json:"replace,omitempty"`                        // set tags: allow overwriting pinned and hosted tags
-	Block         *Block                 `protobuf:"bytes,14,opt,name=block,proto3" json:"block,omitempty"`                             // block, unblock
-	Ended         []string               `protobuf:"bytes,15,rep,name=ended,proto3" json:"ended,omitempty"`                             // block: images whose pins and warm-up jobs are removed
-	Public        []string               `protobuf:"bytes,16,rep,name=public,proto3" json:"public,omitempty"`                           // pin: the images that the upstream supplies without credentials
-	RolledBack    []string               `protobuf:"bytes,17,rep,name=rolled_back,json=rolledBack,proto3" json:"rolled_back,omitempty"` // pin: the versions that a rollback leaves
-	Parts         []string               `protobuf:"bytes,18,rep,name=parts,proto3" json:"parts,omitempty"`                             // remove: the digests of a cached image's manifests and blobs
+	state      protoimpl.MessageState `protogen:"open.v1"`
+	Kind       ChangeRequest_Kind     `protobuf:"varint,1,opt,name=kind,proto3,enum=pullonce.rollout.ChangeRequest_Kind" json:"kind,omitempty"`
+	Images     []string               `protobuf:"bytes,2,rep,name=images,proto3" json:"images,omitempty"`
+	Node       string                 `protobuf:"bytes,3,opt,name=node,proto3" json:"node,omitempty"`                                // ID of the caller; ignored when the caller has a certificate
+	User       string                 `protobuf:"bytes,4,opt,name=user,proto3" json:"user,omitempty"`                                // pin, hold: the deployer's user name; empty for an operator
+	DurationNs int64                  `protobuf:"varint,5,opt,name=duration_ns,json=durationNs,proto3" json:"duration_ns,omitempty"` // pin, warm: 0 means no expiry
+	IfPinned   []string               `protobuf:"bytes,6,rep,name=if_pinned,json=ifPinned,proto3" json:"if_pinned,omitempty"`        // pin: fail if these pins have changed
+	Hosts      *Hosts                 `protobuf:"bytes,7,opt,name=hosts,proto3" json:"hosts,omitempty"`                              // warm, keep
+	Platforms  []string               `protobuf:"bytes,8,rep,name=platforms,proto3" json:"platforms,omitempty"`                      // warm, keep
+	Engine     bool                   `protobuf:"varint,9,opt,name=engine,proto3" json:"engine,omitempty"`                           // warm, keep: the engines pull the images too
+	Parallel   int64                  `protobuf:"varint,10,opt,name=parallel,proto3" json:"parallel,omitempty"`                      // warm, keep: how many engines may pull at the same time; 0 means no limit
+	Extend     bool                   `protobuf:"varint,11,opt,name=extend,proto3" json:"extend,omitempty"`                          // warm: do not shorten an existing warm-up job
+	Automatic  bool                   `protobuf:"varint,12,opt,name=automatic,proto3" json:"automatic,omitempty"`                    // warm: triggered by a push
+	Replace    bool                   `protobuf:"varint,13,opt,name=replace,proto3" json:"replace,omitempty"`                        // set tags: allow overwriting pinned and hosted tags
+	Block      *Block                 `protobuf:"bytes,14,opt,name=block,proto3" json:"block,omitempty"`                             // block, unblock
+	Ended      []string               `protobuf:"bytes,15,rep,name=ended,proto3" json:"ended,omitempty"`                             // block: images whose pins and warm-up jobs are removed
+	Public     []string               `protobuf:"bytes,16,rep,name=public,proto3" json:"public,omitempty"`                           // pin: the images that the upstream supplies without credentials
+	RolledBack []string               `protobuf:"bytes,17,rep,name=rolled_back,json=rolledBack,proto3" json:"rolled_back,omitempty"` // pin: the versions that a rollback leaves
+	Parts      []string               `protobuf:"bytes,18,rep,name=parts,proto3" json:"parts,omitempty"`                             // remove: the digests of a cached image's manifests and blobs
+	// restore, erase: the image. It is not in "images", so that a leader that lacks these kinds does nothing.
+	Deleted       string `protobuf:"bytes,30,opt,name=deleted,proto3" json:"deleted,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1604,9 +1615,17 @@ func (x *ChangeRequest) GetParts() []string {
 	return nil
 }
 
+func (x *ChangeRequest) GetDeleted() string {
+	if x != nil {
+		return x.Deleted
+	}
+	return ""
+}
+
 type ChangeReply struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Removed       []string               `protobuf:"bytes,1,rep,name=removed,proto3" json:"removed,omitempty"` // names of the removed images
+	Deleted       *ChangeReply_Deleted   `protobuf:"bytes,5,opt,name=deleted,proto3" json:"deleted,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1644,6 +1663,13 @@ func (*ChangeReply) Descriptor() ([]byte, []int) {
 func (x *ChangeReply) GetRemoved() []string {
 	if x != nil {
 		return x.Removed
+	}
+	return nil
+}
+
+func (x *ChangeReply) GetDeleted() *ChangeReply_Deleted {
+	if x != nil {
+		return x.Deleted
 	}
 	return nil
 }
@@ -2097,6 +2123,75 @@ func (x *WatchReply_Layer) GetPieces() string {
 	return ""
 }
 
+// Deleted is the result of restoring or erasing.
+type ChangeReply_Deleted struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Names         []string               `protobuf:"bytes,1,rep,name=names,proto3" json:"names,omitempty"`     // the restored or erased images
+	Skipped       []string               `protobuf:"bytes,2,rep,name=skipped,proto3" json:"skipped,omitempty"` // restore: the tags that now belong to other images
+	Erased        []string               `protobuf:"bytes,3,rep,name=erased,proto3" json:"erased,omitempty"`   // erase: the digests that the farm no longer needs
+	Shared        []string               `protobuf:"bytes,4,rep,name=shared,proto3" json:"shared,omitempty"`   // erase: the digests that other images need
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ChangeReply_Deleted) Reset() {
+	*x = ChangeReply_Deleted{}
+	mi := &file_proto_rollout_rollout_proto_msgTypes[33]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ChangeReply_Deleted) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ChangeReply_Deleted) ProtoMessage() {}
+
+func (x *ChangeReply_Deleted) ProtoReflect() protoreflect.Message {
+	mi := &file_proto_rollout_rollout_proto_msgTypes[33]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ChangeReply_Deleted.ProtoReflect.Descriptor instead.
+func (*ChangeReply_Deleted) Descriptor() ([]byte, []int) {
+	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{21, 0}
+}
+
+func (x *ChangeReply_Deleted) GetNames() []string {
+	if x != nil {
+		return x.Names
+	}
+	return nil
+}
+
+func (x *ChangeReply_Deleted) GetSkipped() []string {
+	if x != nil {
+		return x.Skipped
+	}
+	return nil
+}
+
+func (x *ChangeReply_Deleted) GetErased() []string {
+	if x != nil {
+		return x.Erased
+	}
+	return nil
+}
+
+func (x *ChangeReply_Deleted) GetShared() []string {
+	if x != nil {
+		return x.Shared
+	}
+	return nil
+}
+
 type RetainReply_Decision struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Image         string                 `protobuf:"bytes,1,opt,name=image,proto3" json:"image,omitempty"`
@@ -2108,7 +2203,7 @@ type RetainReply_Decision struct {
 
 func (x *RetainReply_Decision) Reset() {
 	*x = RetainReply_Decision{}
-	mi := &file_proto_rollout_rollout_proto_msgTypes[33]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2120,7 +2215,7 @@ func (x *RetainReply_Decision) String() string {
 func (*RetainReply_Decision) ProtoMessage() {}
 
 func (x *RetainReply_Decision) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_rollout_rollout_proto_msgTypes[33]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2274,7 +2369,7 @@ const file_proto_rollout_rollout_proto_rawDesc = "" +
 	"\x04name\x18\x04 \x01(\tR\x04name\x12\x16\n" +
 	"\x06reason\x18\x05 \x01(\tR\x06reason\x12\x19\n" +
 	"\bsince_ns\x18\x06 \x01(\x03R\asinceNs\x12\"\n" +
-	"\frepositories\x18\a \x03(\tR\frepositories\"\xb7\x06\n" +
+	"\frepositories\x18\a \x03(\tR\frepositories\"\x8b\a\n" +
 	"\rChangeRequest\x128\n" +
 	"\x04kind\x18\x01 \x01(\x0e2$.pullonce.rollout.ChangeRequest.KindR\x04kind\x12\x16\n" +
 	"\x06images\x18\x02 \x03(\tR\x06images\x12\x12\n" +
@@ -2296,7 +2391,8 @@ const file_proto_rollout_rollout_proto_rawDesc = "" +
 	"\x06public\x18\x10 \x03(\tR\x06public\x12\x1f\n" +
 	"\vrolled_back\x18\x11 \x03(\tR\n" +
 	"rolledBack\x12\x14\n" +
-	"\x05parts\x18\x12 \x03(\tR\x05parts\"\x88\x02\n" +
+	"\x05parts\x18\x12 \x03(\tR\x05parts\x12\x18\n" +
+	"\adeleted\x18\x1e \x01(\tR\adeleted\"\xc2\x02\n" +
 	"\x04Kind\x12\x14\n" +
 	"\x10KIND_UNSPECIFIED\x10\x00\x12\f\n" +
 	"\bKIND_PIN\x10\x01\x12\x0e\n" +
@@ -2317,9 +2413,19 @@ const file_proto_rollout_rollout_proto_rawDesc = "" +
 	"KIND_BLOCK\x10\v\x12\x10\n" +
 	"\fKIND_UNBLOCK\x10\f\x12\x11\n" +
 	"\rKIND_SET_TAGS\x10\r\x12\x16\n" +
-	"\x12KIND_REMOVE_IMPORT\x10\x0e\"'\n" +
+	"\x12KIND_REMOVE_IMPORT\x10\x0e\x12\x10\n" +
+	"\fKIND_RESTORE\x10\x0f\x12\x0e\n" +
+	"\n" +
+	"KIND_ERASE\x10\x10\x12\x16\n" +
+	"\x12KIND_ERASE_DELETED\x10\x11\"\xd3\x01\n" +
 	"\vChangeReply\x12\x18\n" +
-	"\aremoved\x18\x01 \x03(\tR\aremoved\"(\n" +
+	"\aremoved\x18\x01 \x03(\tR\aremoved\x12?\n" +
+	"\adeleted\x18\x05 \x01(\v2%.pullonce.rollout.ChangeReply.DeletedR\adeleted\x1ai\n" +
+	"\aDeleted\x12\x14\n" +
+	"\x05names\x18\x01 \x03(\tR\x05names\x12\x18\n" +
+	"\askipped\x18\x02 \x03(\tR\askipped\x12\x16\n" +
+	"\x06erased\x18\x03 \x03(\tR\x06erased\x12\x16\n" +
+	"\x06shared\x18\x04 \x03(\tR\x06shared\"(\n" +
 	"\rRetainRequest\x12\x17\n" +
 	"\adry_run\x18\x01 \x01(\bR\x06dryRun\"\x89\x02\n" +
 	"\vRetainReply\x12!\n" +
@@ -2378,7 +2484,7 @@ func file_proto_rollout_rollout_proto_rawDescGZIP() []byte {
 }
 
 var file_proto_rollout_rollout_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
-var file_proto_rollout_rollout_proto_msgTypes = make([]protoimpl.MessageInfo, 34)
+var file_proto_rollout_rollout_proto_msgTypes = make([]protoimpl.MessageInfo, 35)
 var file_proto_rollout_rollout_proto_goTypes = []any{
 	(HostReply_Step)(0),          // 0: pullonce.rollout.HostReply.Step
 	(ChangeRequest_Kind)(0),      // 1: pullonce.rollout.ChangeRequest.Kind
@@ -2416,7 +2522,8 @@ var file_proto_rollout_rollout_proto_goTypes = []any{
 	(*ListHostedReply_Keep)(nil), // 33: pullonce.rollout.ListHostedReply.Keep
 	(*WatchReply_Layer)(nil),     // 34: pullonce.rollout.WatchReply.Layer
 	nil,                          // 35: pullonce.rollout.WatchReply.FromPeersEntry
-	(*RetainReply_Decision)(nil), // 36: pullonce.rollout.RetainReply.Decision
+	(*ChangeReply_Deleted)(nil),  // 36: pullonce.rollout.ChangeReply.Deleted
+	(*RetainReply_Decision)(nil), // 37: pullonce.rollout.RetainReply.Decision
 }
 var file_proto_rollout_rollout_proto_depIdxs = []int32{
 	31, // 0: pullonce.rollout.Engine.tags:type_name -> pullonce.rollout.Engine.TagsEntry
@@ -2436,41 +2543,42 @@ var file_proto_rollout_rollout_proto_depIdxs = []int32{
 	1,  // 14: pullonce.rollout.ChangeRequest.kind:type_name -> pullonce.rollout.ChangeRequest.Kind
 	21, // 15: pullonce.rollout.ChangeRequest.hosts:type_name -> pullonce.rollout.Hosts
 	22, // 16: pullonce.rollout.ChangeRequest.block:type_name -> pullonce.rollout.Block
-	36, // 17: pullonce.rollout.RetainReply.decisions:type_name -> pullonce.rollout.RetainReply.Decision
-	2,  // 18: pullonce.rollout.SlotRequest.action:type_name -> pullonce.rollout.SlotRequest.Action
-	4,  // 19: pullonce.rollout.Rollout.Check:input_type -> pullonce.rollout.HostRequest
-	4,  // 20: pullonce.rollout.Rollout.Progress:input_type -> pullonce.rollout.HostRequest
-	7,  // 21: pullonce.rollout.Rollout.Sync:input_type -> pullonce.rollout.SyncRequest
-	9,  // 22: pullonce.rollout.Rollout.Resolve:input_type -> pullonce.rollout.ResolveRequest
-	11, // 23: pullonce.rollout.Rollout.LastKnown:input_type -> pullonce.rollout.LastKnownRequest
-	13, // 24: pullonce.rollout.Rollout.ListStored:input_type -> pullonce.rollout.ListRequest
-	13, // 25: pullonce.rollout.Rollout.ListTagged:input_type -> pullonce.rollout.ListRequest
-	17, // 26: pullonce.rollout.Rollout.Watch:input_type -> pullonce.rollout.WatchRequest
-	19, // 27: pullonce.rollout.Rollout.RemoveCached:input_type -> pullonce.rollout.RemoveCachedRequest
-	23, // 28: pullonce.rollout.Rollout.Change:input_type -> pullonce.rollout.ChangeRequest
-	13, // 29: pullonce.rollout.Rollout.ListHosted:input_type -> pullonce.rollout.ListRequest
-	25, // 30: pullonce.rollout.Rollout.Retain:input_type -> pullonce.rollout.RetainRequest
-	27, // 31: pullonce.rollout.Rollout.Slot:input_type -> pullonce.rollout.SlotRequest
-	29, // 32: pullonce.rollout.Rollout.Running:input_type -> pullonce.rollout.RunningRequest
-	6,  // 33: pullonce.rollout.Rollout.Check:output_type -> pullonce.rollout.HostReply
-	6,  // 34: pullonce.rollout.Rollout.Progress:output_type -> pullonce.rollout.HostReply
-	8,  // 35: pullonce.rollout.Rollout.Sync:output_type -> pullonce.rollout.SyncReply
-	10, // 36: pullonce.rollout.Rollout.Resolve:output_type -> pullonce.rollout.ResolveReply
-	12, // 37: pullonce.rollout.Rollout.LastKnown:output_type -> pullonce.rollout.LastKnownReply
-	15, // 38: pullonce.rollout.Rollout.ListStored:output_type -> pullonce.rollout.ListStoredReply
-	15, // 39: pullonce.rollout.Rollout.ListTagged:output_type -> pullonce.rollout.ListStoredReply
-	18, // 40: pullonce.rollout.Rollout.Watch:output_type -> pullonce.rollout.WatchReply
-	20, // 41: pullonce.rollout.Rollout.RemoveCached:output_type -> pullonce.rollout.RemoveCachedReply
-	24, // 42: pullonce.rollout.Rollout.Change:output_type -> pullonce.rollout.ChangeReply
-	16, // 43: pullonce.rollout.Rollout.ListHosted:output_type -> pullonce.rollout.ListHostedReply
-	26, // 44: pullonce.rollout.Rollout.Retain:output_type -> pullonce.rollout.RetainReply
-	28, // 45: pullonce.rollout.Rollout.Slot:output_type -> pullonce.rollout.SlotReply
-	30, // 46: pullonce.rollout.Rollout.Running:output_type -> pullonce.rollout.RunningReply
-	33, // [33:47] is the sub-list for method output_type
-	19, // [19:33] is the sub-list for method input_type
-	19, // [19:19] is the sub-list for extension type_name
-	19, // [19:19] is the sub-list for extension extendee
-	0,  // [0:19] is the sub-list for field type_name
+	36, // 17: pullonce.rollout.ChangeReply.deleted:type_name -> pullonce.rollout.ChangeReply.Deleted
+	37, // 18: pullonce.rollout.RetainReply.decisions:type_name -> pullonce.rollout.RetainReply.Decision
+	2,  // 19: pullonce.rollout.SlotRequest.action:type_name -> pullonce.rollout.SlotRequest.Action
+	4,  // 20: pullonce.rollout.Rollout.Check:input_type -> pullonce.rollout.HostRequest
+	4,  // 21: pullonce.rollout.Rollout.Progress:input_type -> pullonce.rollout.HostRequest
+	7,  // 22: pullonce.rollout.Rollout.Sync:input_type -> pullonce.rollout.SyncRequest
+	9,  // 23: pullonce.rollout.Rollout.Resolve:input_type -> pullonce.rollout.ResolveRequest
+	11, // 24: pullonce.rollout.Rollout.LastKnown:input_type -> pullonce.rollout.LastKnownRequest
+	13, // 25: pullonce.rollout.Rollout.ListStored:input_type -> pullonce.rollout.ListRequest
+	13, // 26: pullonce.rollout.Rollout.ListTagged:input_type -> pullonce.rollout.ListRequest
+	17, // 27: pullonce.rollout.Rollout.Watch:input_type -> pullonce.rollout.WatchRequest
+	19, // 28: pullonce.rollout.Rollout.RemoveCached:input_type -> pullonce.rollout.RemoveCachedRequest
+	23, // 29: pullonce.rollout.Rollout.Change:input_type -> pullonce.rollout.ChangeRequest
+	13, // 30: pullonce.rollout.Rollout.ListHosted:input_type -> pullonce.rollout.ListRequest
+	25, // 31: pullonce.rollout.Rollout.Retain:input_type -> pullonce.rollout.RetainRequest
+	27, // 32: pullonce.rollout.Rollout.Slot:input_type -> pullonce.rollout.SlotRequest
+	29, // 33: pullonce.rollout.Rollout.Running:input_type -> pullonce.rollout.RunningRequest
+	6,  // 34: pullonce.rollout.Rollout.Check:output_type -> pullonce.rollout.HostReply
+	6,  // 35: pullonce.rollout.Rollout.Progress:output_type -> pullonce.rollout.HostReply
+	8,  // 36: pullonce.rollout.Rollout.Sync:output_type -> pullonce.rollout.SyncReply
+	10, // 37: pullonce.rollout.Rollout.Resolve:output_type -> pullonce.rollout.ResolveReply
+	12, // 38: pullonce.rollout.Rollout.LastKnown:output_type -> pullonce.rollout.LastKnownReply
+	15, // 39: pullonce.rollout.Rollout.ListStored:output_type -> pullonce.rollout.ListStoredReply
+	15, // 40: pullonce.rollout.Rollout.ListTagged:output_type -> pullonce.rollout.ListStoredReply
+	18, // 41: pullonce.rollout.Rollout.Watch:output_type -> pullonce.rollout.WatchReply
+	20, // 42: pullonce.rollout.Rollout.RemoveCached:output_type -> pullonce.rollout.RemoveCachedReply
+	24, // 43: pullonce.rollout.Rollout.Change:output_type -> pullonce.rollout.ChangeReply
+	16, // 44: pullonce.rollout.Rollout.ListHosted:output_type -> pullonce.rollout.ListHostedReply
+	26, // 45: pullonce.rollout.Rollout.Retain:output_type -> pullonce.rollout.RetainReply
+	28, // 46: pullonce.rollout.Rollout.Slot:output_type -> pullonce.rollout.SlotReply
+	30, // 47: pullonce.rollout.Rollout.Running:output_type -> pullonce.rollout.RunningReply
+	34, // [34:48] is the sub-list for method output_type
+	20, // [20:34] is the sub-list for method input_type
+	20, // [20:20] is the sub-list for extension type_name
+	20, // [20:20] is the sub-list for extension extendee
+	0,  // [0:20] is the sub-list for field type_name
 }
 
 func init() { file_proto_rollout_rollout_proto_init() }
@@ -2484,7 +2592,7 @@ func file_proto_rollout_rollout_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_proto_rollout_rollout_proto_rawDesc), len(file_proto_rollout_rollout_proto_rawDesc)),
 			NumEnums:      3,
-			NumMessages:   34,
+			NumMessages:   35,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

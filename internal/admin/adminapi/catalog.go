@@ -103,6 +103,8 @@ type GarbageReport struct {
 	// Blobs and Bytes are the totals removed from all nodes. Each replica of a blob is counted separately.
 	Blobs int   `json:"blobs"`
 	Bytes int64 `json:"bytes"`
+	// DeletedBytes is the size of one copy of the data that is kept so that deletions can be undone.
+	DeletedBytes int64 `json:"deleted_bytes"`
 }
 
 // UnusedRepoLink identifies a blob that belongs to a repository but is not referenced by any of its manifests.

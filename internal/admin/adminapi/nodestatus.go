@@ -270,10 +270,12 @@ type Hosted struct {
 	// content.
 	AnonymouslyWritable bool `json:"anonymously_writable"`
 	// NoSpace reports whether this server rejects pushes because its free disk space would be below hosted.min_free
-	// even with an empty cache.
+	// even with an empty cache and no deleted images.
 	NoSpace bool `json:"no_space,omitempty"`
 	Uploads int  `json:"uploads"` // uploads in progress
 	Copies  int  `json:"copies"`  // the number of replicas that each blob should have
+	// Doubts lists the reasons why retention may have removed tags by mistake.
+	Doubts []imageapi.Doubt `json:"retention_doubts,omitempty"`
 }
 
 // NodeResponse is the response from /v1/node.

@@ -33,6 +33,7 @@ const (
 	WarnCatalogReplica   = "catalog_replica"   // a server's replica of the catalog cannot start
 	WarnCatalog          = "catalog"           // members cannot use the catalog, or it has a problem
 	WarnCopies           = "copies"            // hosted blobs have too few replicas
+	WarnRetention        = "retention"         // retention may have removed tags by mistake
 	WarnAccess           = "access"            // any client can modify hosted images
 	WarnTrust            = "trust"             // a member has not received a revocation
 	WarnRotation         = "rotation"          // a token rotation is open

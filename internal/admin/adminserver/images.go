@@ -31,12 +31,13 @@ func (h *Handler) imageRoutes() map[string]endpoint {
 	for _, c := range []imageapi.Command{
 		imageapi.Warm, imageapi.SetPin, imageapi.Unpin, imageapi.Retag, imageapi.Remove,
 		imageapi.SetBlock, imageapi.Unblock, imageapi.ReleaseHolds, imageapi.SetKeep, imageapi.Unkeep,
+		imageapi.Restore, imageapi.Erase, imageapi.EraseDeleted,
 	} {
 		routes["POST /v1/images/"+string(c)] = h.change(h.changes, h.imageCommand(c)).withBody()
 	}
 
 	for _, c := range []imageapi.Command{
-		imageapi.Progress, imageapi.List, imageapi.Inspect, imageapi.History, imageapi.Previous,
+		imageapi.Progress, imageapi.List, imageapi.Inspect, imageapi.History, imageapi.Previous, imageapi.ListDeleted,
 	} {
 		routes["POST /v1/images/"+string(c)] = endpoint{
 			operatorOnly: true,

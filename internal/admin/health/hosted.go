@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"maps"
 	"slices"
+	"time"
 
 	"github.com/pullonce/pullonce/internal/admin/adminapi"
 )
@@ -41,6 +42,27 @@ func (s *assessment) checkHosted() {
 			"the farm has no users, so every client on every host can replace or delete hosted images")
 	}
 	s.checkHostedSettings()
+	s.checkRetention()
+}
+
+// checkRetention reports the removals that may be mistakes. All servers report them, so it uses only one server's list.
+func (s *assessment) checkRetention() {
+	for n := range s.statuses() {
+		if !n.Server || n.Hosted == nil || len(n.Hosted.Doubts) == 0 {
+			continue
+		}
+
+		for _, d := range n.Hosted.Doubts {
+			report := s.notify
+			if d.Likely {
+				report = s.warn
+			}
+			report(adminapi.WarnRetention, "", fmt.Sprintf(
+				"retention removed %s, although %s; to undo this before %s, see p2pctl image ls --deleted",
+				adminapi.Plural(d.Tags, "tag"), d.Reason, d.Until.UTC().Format(time.RFC3339)))
+		}
+		return
+	}
 }
 
 // checkHostedSettings warns when members have different values for hosted.copies or hosted.prefix.

@@ -55,6 +55,10 @@ type Config struct {
 	// OnRetain, if non-nil, is called for each blob that stays in the store even though MayEvict approved its eviction.
 	OnRetain func(oci.Digest)
 	Wake     func() // called when Evict should run soon; must not block
+
+	// FreeableHosted and FreeHosted may both be nil; see blobstore.Config.
+	FreeableHosted func() int64
+	FreeHosted     func(missing func() int64)
 }
 
 // A Usage describes the disk space used by a Pool, in bytes.
@@ -257,26 +261,61 @@ func (s *Space) ReserveHosted(need int64) (release func(), err error) {
 	return s.reserve(&s.hosted, need, oci.Digest{}, func() int64 { return s.shortage(s.usage(), s.cfg.MinFreeHosted) })
 }
 
-// CheckHosted returns an error if need more bytes of hosted data would not fit even after eviction. It reserves and
-// evicts nothing.
+// CheckHosted returns an error if need more bytes of hosted data would not fit even after eviction and FreeHosted. It
+// reserves and deletes nothing.
 func (s *Space) CheckHosted(need int64) error {
+	missing := s.missingHosted(need)
+	if missing == 0 || s.cfg.FreeableHosted != nil && s.cfg.FreeableHosted() >= missing {
+		return nil
+	}
 	if err := s.checkHostedLimit(need); err != nil {
 		return err
 	}
+	return noSpace(need, missing)
+}
 
+// missingHosted returns how many hosted bytes must be deleted before need more bytes fit, even with an empty cache.
+func (s *Space) missingHosted(need int64) int64 {
 	over := s.shortage(s.usage(), s.cfg.MinFreeHosted+need)
 	if over > 0 {
 		over -= sizeOf(s.candidates(oci.Digest{}))
 	}
-	if over > 0 {
-		return noSpace(need, over)
+	return max(0, over, s.overHostedLimit(need))
+}
+
+// FreeHosted calls Config.FreeHosted if need more bytes of hosted data would not fit otherwise. It reports whether they
+// fit now, although they did not before.
+func (s *Space) FreeHosted(need int64) (retry bool) {
+	missing := func() int64 { return s.missingHosted(need) }
+	if s.cfg.FreeHosted == nil || missing() == 0 {
+		return false
 	}
-	return nil
+	s.cfg.FreeHosted(missing)
+	return missing() == 0
+}
+
+// FreeHostedIfFull calls Config.FreeHosted for need bytes if cause is a disk-full error, and reports whether the caller
+// should retry the failed write.
+func (s *Space) FreeHostedIfFull(cause error, need int64) (retry bool) {
+	if s.cfg.FreeHosted == nil || !disk.Full(cause) {
+		return false
+	}
+	target := s.cfg.FreeableHosted() - need
+	s.cfg.FreeHosted(func() int64 { return s.cfg.FreeableHosted() - target })
+	return s.cfg.FreeableHosted() <= target
+}
+
+func (s *Space) overHostedLimit(need int64) int64 {
+	if s.cfg.MaxHosted == 0 {
+		return 0
+	}
+	return s.usage().Hosted + s.hosted.Load() + need - s.cfg.MaxHosted
 }
 
 func (s *Space) checkHostedLimit(need int64) error {
-	if limit := s.cfg.MaxHosted; limit > 0 && s.usage().Hosted+s.hosted.Load()+need > limit {
-		return fmt.Errorf("storing %d more bytes would exceed the %d-byte limit for hosted blobs", need, limit)
+	if s.overHostedLimit(need) > 0 {
+		return fmt.Errorf("storing %d more bytes would exceed the %d-byte limit for hosted blobs",
+			need, s.cfg.MaxHosted)
 	}
 	return nil
 }

@@ -54,6 +54,8 @@ type Config struct {
 type reserver interface {
 	ReserveHosted(need int64) (release func(), err error)
 	CheckHosted(need int64) error
+	FreeHosted(need int64) (retry bool)
+	FreeHostedIfFull(cause error, need int64) (retry bool)
 	ReclaimIfFull(cause error, keep oci.Digest) (retry bool)
 }
 
@@ -314,17 +316,24 @@ func (us *Store) Expire() { us.removeIdle(us.cfg.Expiry) }
 type reserveError struct{ error }
 
 // Reserve reserves need bytes for hosted data. If evicting cached blobs does not free enough space, it deletes the
-// closed uploads that have been unused for more than a minute, and tries again. The caller must call release.
+// closed uploads that have been unused for more than a minute, and then expendable hosted blobs. The caller must call
+// release.
 func (us *Store) Reserve(need int64) (release func(), err error) {
 	if release, err = us.space.ReserveHosted(need); err == nil {
 		return release, nil
 	}
 
 	us.removeIdle(idleLimit)
-	if release, err = us.space.ReserveHosted(need); err != nil {
-		return release, reserveError{err}
+	for {
+		// Another writer may take the freed space first, so repeat for as long as there is something to free.
+		retry := us.space.FreeHosted(need)
+		if release, err = us.space.ReserveHosted(need); err == nil {
+			return release, nil
+		}
+		if !retry {
+			return release, reserveError{err}
+		}
 	}
-	return release, nil
 }
 
 // removeIdle deletes closed uploads that have been unused for longer than limit. It waits for concurrent calls, so the

@@ -194,7 +194,7 @@ func (u *Upload) write(parts ...[]byte) error {
 	err := u.reserve(off + n)
 	if err == nil {
 		err = us.dir.WriteAt(u.file, off, parts...)
-		if err != nil && us.space.ReclaimIfFull(err, oci.Digest{}) {
+		if err != nil && (us.space.ReclaimIfFull(err, oci.Digest{}) || us.space.FreeHostedIfFull(err, n)) {
 			err = us.dir.WriteAt(u.file, off, parts...)
 		}
 	}

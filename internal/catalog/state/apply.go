@@ -321,6 +321,10 @@ func (c SwapSetting) apply(s *state) error {
 
 // putSetting stores a setting at the current log index. An empty value deletes the setting.
 func (s *state) putSetting(key string, value []byte) {
+	old, _ := s.settings.get(settingItem{key: key})
+	s.countKept(key, old.value, -1)
+	s.countKept(key, value, 1)
+
 	if len(value) == 0 {
 		s.settings.remove(settingItem{key: key})
 		return

@@ -54,10 +54,11 @@ func (v View) Query(q *catalogpb.Query) (*catalogpb.QueryResult, error) {
 		queryPlan(v, q, res)
 	case catalogpb.Query_KIND_HOLDS:
 		res.Found = v.Holds(d)
+		res.Kept = v.Keeps(d)
 	case catalogpb.Query_KIND_SETTING, catalogpb.Query_KIND_SETTINGS:
 		querySettings(v, q, res)
 	case catalogpb.Query_KIND_HOLDS_ALL:
-		return res, queryHoldsAll(v, q, res)
+		return res, queryRetainsAll(v, q, res)
 	case catalogpb.Query_KIND_REPLACED:
 		res.Found = slices.Contains(v.Replaced(), name)
 	case catalogpb.Query_KIND_UNUSED:
@@ -69,11 +70,11 @@ func (v View) Query(q *catalogpb.Query) (*catalogpb.QueryResult, error) {
 	return res, nil
 }
 
-// queryHoldsAll implements Reader.HoldsAll. It checks at most maxPage digests.
-func queryHoldsAll(v View, q *catalogpb.Query, res *catalogpb.QueryResult) error {
+// queryRetainsAll implements Reader.RetainsAll. It checks at most maxPage digests.
+func queryRetainsAll(v View, q *catalogpb.Query, res *catalogpb.QueryResult) error {
 	digests, err := oci.ParseDigests(q.GetDigests()[:min(len(q.GetDigests()), maxPage)])
 	for _, d := range digests {
-		res.Holds = append(res.Holds, v.Holds(d))
+		res.Holds = append(res.Holds, v.Retains(d))
 	}
 	return err
 }

@@ -120,8 +120,8 @@ func (query Reader) Pin(ctx context.Context, name string, stale bool) (Pin, bool
 
 // Holds reports whether any repository contains d, either as a blob or as a manifest.
 func (query Reader) Holds(ctx context.Context, d oci.Digest, stale bool) (bool, error) {
-	res, err := query(ctx, &catalogpb.Query{Kind: catalogpb.Query_KIND_HOLDS, Digest: d.String()}, stale)
-	return res.GetFound(), err
+	isHeld, _, err := query.Usage(ctx, d, stale)
+	return isHeld, err
 }
 
 // page clamps n to a valid page size.
@@ -143,9 +143,9 @@ type UnusedRepoLink struct {
 	Names int // links and manifests with this digest in all repositories, including this link
 }
 
-// HoldsAll is like Holds, but checks up to 1,000 digests in one query. If stale is false, it requires a quorum and
+// RetainsAll returns the result of View.Retains for up to 1,000 digests. If stale is false, it requires a quorum and
 // returns catalog.ErrTwoCatalogs if the farm has a conflicting catalog.
-func (query Reader) HoldsAll(ctx context.Context, digests []oci.Digest, stale bool) ([]bool, error) {
+func (query Reader) RetainsAll(ctx context.Context, digests []oci.Digest, stale bool) ([]bool, error) {
 	if len(digests) > maxPage {
 		return nil, fmt.Errorf("%w: a query for %d digests exceeds the limit of %d",
 			oci.ErrTooLarge, len(digests), maxPage)

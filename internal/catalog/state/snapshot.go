@@ -456,5 +456,6 @@ func (s *state) loadSetting(p *catalogpb.Setting) error {
 	}
 
 	s.settings.put(settingItem{c.Key, c.Value, p.GetIndex()})
+	s.countKept(c.Key, c.Value, 1)
 	return nil
 }

@@ -40,6 +40,7 @@ type state struct {
 	refCounts tree[refCountItem]
 	referrers tree[referrerItem]
 	expiries  tree[expiryItem]
+	kept      tree[refCountItem] // see View.Keeps
 
 	// loading replaces refCounts while a snapshot is being read, and is nil at other times. A map is three times as
 	// fast as a tree.
@@ -57,6 +58,7 @@ func newState() *state {
 		refCounts: newTree(refCountItem.less),
 		referrers: newTree(referrerItem.less),
 		expiries:  newTree(expiryItem.less),
+		kept:      newTree(refCountItem.less),
 	}
 }
 
@@ -71,6 +73,7 @@ func (s *state) seal() {
 	s.refCounts.seal()
 	s.referrers.seal()
 	s.expiries.seal()
+	s.kept.seal()
 }
 
 // apply executes command c at the given log index and returns its result. Even if the command is rejected, the index

@@ -76,6 +76,8 @@ var rules = map[string]Rule{
 	"/pullonce.replicas.Replicas/Verify":    serverToServer,
 	"/pullonce.replicas.Replicas/ReadRange": serverToServer,
 	"/pullonce.replicas.Replicas/Collect":   serverToServer,
+	"/pullonce.replicas.Replicas/Remove":    serverToServer,
+	"/pullonce.replicas.Replicas/Pending":   serverToServer,
 
 	"/pullonce.replicas.Replicas/ConfirmLoss": anyToServer,
 

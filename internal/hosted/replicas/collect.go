@@ -4,10 +4,12 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"maps"
 	"slices"
 	"sync"
 	"time"
 
+	"github.com/pullonce/pullonce/internal/farm/member"
 	"github.com/pullonce/pullonce/internal/oci"
 	replicaspb "github.com/pullonce/pullonce/proto/replicas"
 )
@@ -45,11 +47,15 @@ type Collected struct {
 // If dryRun is true, nothing is changed, and the given digests are treated as unlinked.
 func (r *Replicator) Collect(ctx context.Context, dryRun bool, unlinked []oci.Digest) []Collected {
 	servers := filter(r.roster.servers(), func(s *server) bool { return s.isSelf || s.Alive() })
+	return onEach(servers, func(s *server) Collected { return r.collectOn(ctx, s, dryRun, unlinked) })
+}
+
+func onEach(servers []*server, collect func(*server) Collected) []Collected {
 	all := make([]Collected, len(servers))
 	var calls sync.WaitGroup
 	for i, s := range servers {
 		calls.Go(func() {
-			all[i] = r.collectOn(ctx, s, dryRun, unlinked)
+			all[i] = collect(s)
 			all[i].Node = s.ID
 		})
 	}
@@ -64,10 +70,19 @@ func (r *Replicator) collectOn(ctx context.Context, s *server, dryRun bool, unli
 	}
 
 	q := &replicaspb.CollectRequest{DryRun: dryRun, Unlinked: oci.Strings(unlinked[:min(len(unlinked), maxAssumed)])}
+	return r.collectRemotely(ctx, s, collectTimeout, func(ctx context.Context, c call) (*replicaspb.CollectReply, error) {
+		return c.Collect(ctx, q)
+	})
+}
+
+func (r *Replicator) collectRemotely(
+	ctx context.Context, s *server, timeout time.Duration,
+	rpc func(context.Context, call) (*replicaspb.CollectReply, error),
+) Collected {
 	var reply *replicaspb.CollectReply
 	err := r.peers.do(ctx, s.Member, func(ctx context.Context, c call) error {
-		return c.within(collectTimeout, func() (err error) {
-			reply, err = c.Collect(ctx, q)
+		return c.within(timeout, func() (err error) {
+			reply, err = rpc(ctx, c)
 			return err
 		})
 	})
@@ -112,12 +127,61 @@ func (r *Replicator) collect(ctx context.Context, dryRun bool, unlinked []oci.Di
 	r.local.store.EachQuarantined(add)
 
 	for digests := range slices.Chunk(all, maxDigests) {
-		if err := c.removeUnlinked(ctx, digests); err != nil {
+		if err := c.removeUnlinked(ctx, digests, time.Now().Add(-r.cfg.Grace)); err != nil {
 			c.result.Err = fmt.Errorf("collect garbage: %w", err)
 			break
 		}
 	}
 
+	return c.result
+}
+
+// RemoveEverywhere calls Remove on every server that has not left the farm. It returns one result per server.
+func (r *Replicator) RemoveEverywhere(ctx context.Context, digests []oci.Digest) []Collected {
+	servers := filter(r.roster.servers(), func(s *server) bool { return s.State != member.Left })
+	return onEach(servers, func(s *server) (sum Collected) {
+		if s.isSelf {
+			return r.Remove(ctx, digests)
+		}
+
+		for batch := range slices.Chunk(digests, maxDigests) {
+			q := &replicaspb.RemoveRequest{Digests: oci.Strings(batch)}
+			remove := func(ctx context.Context, c call) (*replicaspb.CollectReply, error) { return c.Remove(ctx, q) }
+			one := r.collectRemotely(ctx, s, commitTimeout, remove)
+			sum.Blobs += one.Blobs
+			sum.Bytes += one.Bytes
+			if sum.Err = one.Err; sum.Err != nil {
+				break
+			}
+		}
+		return sum
+	})
+}
+
+// Remove deletes this server's replicas of the given blobs, unless the catalog retains them. Unlike Collect, it has no
+// grace period, and spares only the blobs that a server is writing; see BeginWrite.
+func (r *Replicator) Remove(ctx context.Context, digests []oci.Digest) Collected {
+	c := &collection{r: r, catalog: r.catalog.ID(), sizes: make(map[oci.Digest]int64)}
+	for _, d := range digests {
+		if info, _ := r.local.store.Stat(d); info.Hosted || r.local.store.IsQuarantined(d) {
+			c.sizes[d] = info.Size
+		}
+	}
+
+	for batch := range slices.Chunk(slices.Collect(maps.Keys(c.sizes)), maxDigests) {
+		// A write that ends before the servers reply is in the catalog, and one that begins later counts as a use.
+		unusedSince := time.Now()
+		isPending, err := r.pending(ctx, "", batch)
+		if err != nil { // a server has just failed, or runs an earlier release
+			unusedSince = unusedSince.Add(-commitTimeout)
+		}
+
+		batch = slices.DeleteFunc(batch, func(d oci.Digest) bool { return isPending[d] })
+		if err := c.removeUnlinked(ctx, batch, unusedSince); err != nil {
+			c.result.Err = fmt.Errorf("remove blobs: %w", err)
+			break
+		}
+	}
 	return c.result
 }
 
@@ -131,10 +195,9 @@ type collection struct {
 	result  Collected
 }
 
-// removeUnlinked deletes each blob in digests that has no repository link and was not recently used, and updates
-// c.result.
-func (c *collection) removeUnlinked(ctx context.Context, digests []oci.Digest) error {
-	unusedSince := time.Now().Add(-c.r.cfg.Grace) // set before the query, to protect concurrent pushes
+// removeUnlinked deletes each blob in digests that the catalog does not retain and that was not used after
+// unusedSince, and updates c.result. unusedSince must precede the call, to protect concurrent pushes.
+func (c *collection) removeUnlinked(ctx context.Context, digests []oci.Digest, unusedSince time.Time) error {
 	hasRepoLink, err := c.r.catalog.HaveRepoLinks(ctx, digests)
 	if err != nil {
 		return err

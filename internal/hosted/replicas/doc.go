@@ -12,5 +12,8 @@
 // A damaged replica is missing from its server's inventory. That server also repairs it piece by piece (mend.go), which
 // works even if no server has an intact replica.
 //
-// Replicator.Collect removes blobs that have no repository link. A Replicator is safe for concurrent use.
+// Replicator.Collect removes blobs that have no repository link, unless they are kept for a deleted image. Remove does
+// the same without a grace period, so it first asks all servers about their pushes in progress (pushes.go).
+//
+// A Replicator is safe for concurrent use.
 package replicas

@@ -44,7 +44,7 @@ func (r *Replicator) mendAll(ctx context.Context) (first error) {
 	content := r.catalog.Local()
 	unmendable := make(map[oci.Digest]time.Time)
 	r.local.store.EachQuarantined(func(d oci.Digest, _ int64) bool {
-		if !content.Holds(d) {
+		if !content.Retains(d) {
 			return true
 		}
 

@@ -37,6 +37,8 @@ type plan struct {
 
 	belowCopies, lastCopy, misplaced int
 	lost                             map[oci.Digest]bool
+	// missing is like lost, but for the blobs of deleted images. That is no fault, because backups omit them.
+	missing map[oci.Digest]bool
 }
 
 // A task is a blob to fetch or release. For a fetch, servers lists the possible sources. For a release, it lists the
@@ -103,7 +105,11 @@ func (p *planner) mayReturn() bool {
 }
 
 func (p *planner) plan(content Content) *plan {
-	out := &plan{fingerprint: p.fingerprint(content.Index()), lost: make(map[oci.Digest]bool)}
+	out := &plan{
+		fingerprint: p.fingerprint(content.Index()),
+		lost:        make(map[oci.Digest]bool),
+		missing:     make(map[oci.Digest]bool),
+	}
 	if p.self == nil {
 		out.notReady = errors.New("the catalog does not list this server yet")
 		return out
@@ -111,6 +117,14 @@ func (p *planner) plan(content Content) *plan {
 
 	for d := range content.Digests() {
 		p.planBlob(out, d)
+	}
+	for d := range content.Kept() {
+		blob := keyOf(d)
+		if slices.ContainsFunc(p.all, func(s *server) bool { return s.has(blob) }) {
+			p.planBlob(out, d)
+		} else {
+			out.missing[d] = true
+		}
 	}
 	slices.SortStableFunc(out.fetch, func(a, b task) int { return cmp.Compare(len(a.servers), len(b.servers)) })
 
@@ -224,6 +238,9 @@ func (s *catalogStart) update(ctx context.Context, c Catalog) {
 // serversFor polls the servers and returns them with their inventories. It skips the poll if the catalog has no blobs.
 func (r *Replicator) serversFor(ctx context.Context, content Content) []*server {
 	for range content.Digests() {
+		return r.roster.poll(ctx)
+	}
+	for range content.Kept() {
 		return r.roster.poll(ctx)
 	}
 	r.roster.record(nil)

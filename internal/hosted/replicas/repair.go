@@ -317,7 +317,7 @@ func (r *Replicator) neededBlobs() []oci.Digest {
 
 	var needed []oci.Digest
 	r.local.store.EachHosted(func(d oci.Digest, _ int64) bool {
-		if mayBeListed(d) || r.local.usedAfter(d, since) {
+		if mayBeListed(d) || content.Retains(d) || r.local.usedAfter(d, since) {
 			needed = append(needed, d)
 		}
 		return true

@@ -32,7 +32,7 @@ var ErrNoRoom = errors.New("too few servers have space for the content")
 // Discard deletes this server's copy of a new blob that Replicate has rejected with ErrNoRoom. It keeps a blob that the
 // catalog lists, or that anything else has used since the upload's Claim, because another push may rely on the replica.
 func (r *Replicator) Discard(d oci.Digest, upload string) error {
-	if r.catalog.Local().Holds(d) {
+	if r.catalog.Local().Retains(d) {
 		return nil
 	}
 	return r.local.discard(d, upload)

@@ -28,7 +28,7 @@ type Catalog interface {
 	Local() Content
 	// Index returns the log index of the latest write.
 	Index(ctx context.Context) (uint64, error)
-	// HaveRepoLinks reports whether each blob currently has a repository link. It accepts at most 1,000 digests.
+	// HaveRepoLinks returns the current result of Content.Retains for each blob. It accepts at most 1,000 digests.
 	HaveRepoLinks(ctx context.Context, digests []oci.Digest) ([]bool, error)
 	// CheckOwner returns an error when the hosted blobs on this server belong to another catalog.
 	CheckOwner() error
@@ -39,7 +39,11 @@ type Content interface {
 	Index() uint64
 	// Digests yields all blobs and manifests that have a repository link.
 	Digests() iter.Seq[oci.Digest]
+	// Kept yields the other blobs and manifests that are replicated, because they belong to deleted images.
+	Kept() iter.Seq[oci.Digest]
 	Holds(d oci.Digest) bool
+	// Retains reports whether Digests or Kept includes d.
+	Retains(d oci.Digest) bool
 	// Parts returns manifest d of the repository, and the manifests and blobs that it references.
 	Parts(repository string, d oci.Digest) []oci.Digest
 }
@@ -72,6 +76,7 @@ type Replicator struct {
 	peers   *peers
 	roster  *roster
 	uploads *forwardedUploads
+	pushes  *pushes
 	limiter *rate.Limiter // limits repair bandwidth
 	log     *slog.Logger
 
@@ -105,6 +110,7 @@ func New(cfg Config, deps Deps, log *slog.Logger) (*Replicator, error) {
 		local:      newLocalBlobs(deps.Store, cfg.Grace, deps.Changed),
 		peers:      &peers{conn: deps.Conn, reachable: deps.Reachable, sending: make(chan struct{}, maxSending)},
 		uploads:    newForwardedUploads(),
+		pushes:     newPushes(cfg.Grace),
 		limiter:    rate.NewLimiter(rate.Inf, 0),
 		collecting: make(chan struct{}, 1),
 		planned:    make(chan struct{}, 1),
@@ -188,5 +194,9 @@ func (r *Replicator) Stats() Stats {
 	}
 }
 
-// IsLost reports whether d is in the catalog but was not on any live server at the last check.
-func (r *Replicator) IsLost(d oci.Digest) bool { return r.plan.Load().lost[d] }
+// IsLost reports whether d is in the catalog but was not on any live server at the last check. Unlike Stats.Lost, it
+// includes the blobs of deleted images.
+func (r *Replicator) IsLost(d oci.Digest) bool {
+	p := r.plan.Load()
+	return p.lost[d] || p.missing[d]
+}

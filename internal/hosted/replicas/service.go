@@ -80,7 +80,19 @@ func (s *service) Collect(ctx context.Context, q *replicaspb.CollectRequest) (*r
 	if err != nil {
 		return nil, err
 	}
-	c := s.r.collect(ctx, q.GetDryRun(), unlinked)
+	return s.r.collect(ctx, q.GetDryRun(), unlinked).reply()
+}
+
+// Remove deletes the given blobs from this server, unless they are needed.
+func (s *service) Remove(ctx context.Context, q *replicaspb.RemoveRequest) (*replicaspb.CollectReply, error) {
+	digests, err := parseDigests(q.GetDigests())
+	if err != nil {
+		return nil, err
+	}
+	return s.r.Remove(ctx, digests).reply()
+}
+
+func (c Collected) reply() (*replicaspb.CollectReply, error) {
 	if c.Err != nil {
 		return nil, status.Error(codes.Aborted, c.Err.Error())
 	}
