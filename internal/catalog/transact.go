@@ -42,7 +42,7 @@ func (c *Catalog) check(v View, action Action) error {
 // applyObserved applies a command from Catalog.Apply on the leader's replica r, subject to the Observer's Check and
 // Surround. It returns the same errors as replica.applyChecked.
 func (c *Catalog) applyObserved(ctx context.Context, r *replica, command Command) (Result, error) {
-	do := command.Do
+	do, _ := state.Split(command.Do)
 	if c.observer == nil || !isDeletion(do) {
 		return r.applyChecked(ctx, command, c.check)
 	}

@@ -29,8 +29,8 @@ func (r *Registry) DeleteManifest(ctx context.Context, repo oci.Repository, d oc
 func (r *Registry) DeleteBlob(ctx context.Context, repo oci.Repository, d oci.Digest) error {
 	err := r.delete(ctx, catalog.RemoveRepoLink{Repository: repo.Path, Digest: d})
 	if errors.Is(err, oci.ErrNotFound) {
-		if _, ok := r.unlinkedBlobs(ctx, repo)[d]; ok {
-			err = nil
+		if size, ok := r.unlinkedBlobs(ctx, repo)[d]; ok {
+			err = r.applyAll(ctx, blobDeletion(repo.Path, d, size).settings())
 		}
 	}
 	if err != nil {

@@ -47,6 +47,12 @@ type deletedDetails struct {
 	Index       uint64            `json:"index"`
 }
 
+func blobDeletion(repository string, d oci.Digest, size int64) deletion {
+	blob := deletion{Time: time.Now().UTC(), Cause: imageapi.ByClient, repository: repository, digest: d}
+	blob.Parts = []state.DeletedPart{{Digest: d, Kind: state.PartStored, Size: size}}
+	return blob
+}
+
 func deletionKeys(repository string, d oci.Digest) string {
 	return state.DeletedKeys + repository + "@" + d.String() + " "
 }
@@ -79,12 +85,12 @@ func readDeletions(v catalog.View, prefix string) []*deletion {
 }
 
 // store returns the actions that save d, and replace any earlier deletion of the same content.
-func (d deletion) store(v catalog.View) (actions []catalog.Action) {
-	keys := deletionKeys(d.repository, d.digest)
-	for s := range v.Settings(keys, "") {
-		actions = append(actions, catalog.SetSetting{Key: s.Key})
-	}
+func (d deletion) store(v catalog.View) []catalog.Action {
+	return append(forget(slices.Collect(v.Settings(deletionKeys(d.repository, d.digest), ""))...), d.settings()...)
+}
 
+func (d deletion) settings() (actions []catalog.Action) {
+	keys := deletionKeys(d.repository, d.digest)
 	chunks := slices.Collect(slices.Chunk(d.Parts, partsPerSetting))
 	d.Settings = len(chunks)
 	for i, parts := range chunks {

@@ -65,10 +65,9 @@ func (r *Registry) Erase(ctx context.Context, image oci.Image) (parts []oci.Dige
 
 		all := readDeletions(v, state.DeletedKeys+t.repo.Path+"@")
 		isRestorable := t.deletions[image.Digest] != nil
-		if !isRestorable { // only expired and freed deletions are affected
-			t.deletions = map[oci.Digest]*deletion{}
+		if !isRestorable { // it may have expired or been freed, but still be on some disks
 			for _, d := range all {
-				if !r.cfg.canUndo(v, d) && !t.isLive(d.digest) {
+				if !t.isLive(d.digest) {
 					t.deletions[d.digest] = d
 				}
 			}
@@ -83,7 +82,6 @@ func (r *Registry) Erase(ctx context.Context, image oci.Image) (parts []oci.Dige
 		if reason := g.kept[image.Digest]; reason != "" && isRestorable {
 			return nil, fmt.Errorf("%w: %s: %s", imageapi.ErrRefused, image, reason)
 		}
-		delete(g.kept, image.Digest)
 
 		// Delete the leftovers like any other manifest, because a deletion also tells servers what they may remove.
 		rm := g.removal(imageapi.ByOperator, nil)

@@ -141,6 +141,9 @@ type Registry struct {
 	roomRequests chan roomRequest // see MakeRoom
 	stopped      chan struct{}    // closed when Run no longer reads roomRequests
 
+	unlinked    sync.Map      // the oci.Image keys that AwaitUnlinked has yet to return
+	newUnlinked chan struct{} // wakes AwaitUnlinked
+
 	listed atomic.Pointer[imageList] // the last result of Images
 }
 
@@ -161,6 +164,7 @@ func New(cfg Config, deps Deps, log *slog.Logger) *Registry {
 
 		roomRequests: make(chan roomRequest),
 		stopped:      make(chan struct{}),
+		newUnlinked:  make(chan struct{}, 1),
 	}
 }
 

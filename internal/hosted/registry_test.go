@@ -2,6 +2,7 @@ package hosted_test
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -42,6 +43,7 @@ type farm struct {
 	dropReply  func(write func()) // if set, intercepts the next Apply call, which then returns ErrUncertain
 	writeDelay time.Duration      // latency added to each Apply call
 	onCall     func(name string)  // if set, Servers and Unused call it first
+	failAfter  int                // if positive, the next Transact call fails after this many actions
 	onTransact func()             // if set, the next Transact call runs it first
 }
 
@@ -63,7 +65,17 @@ func (f *farm) Transact(
 		f.onTransact = nil
 		hook()
 	}
-	return f.Catalog.Transact(ctx, decide)
+	var interruption error
+	results, err := f.Catalog.Transact(ctx, func(v catalog.View) ([]catalog.Action, error) {
+		actions, err := decide(v)
+		if f.failAfter > 0 && f.failAfter < len(actions) {
+			actions = actions[:f.failAfter]
+			interruption = catalog.ErrUncertain
+		}
+		f.failAfter = 0
+		return actions, err
+	})
+	return results, cmp.Or(err, interruption)
 }
 
 func (f *farm) Unused(

@@ -70,8 +70,13 @@ func keepRule(tags string, keepTags, keepDigests int) hosted.Rule {
 // withRetention runs a test in virtual time, with an empty repository.
 func withRetention(t *testing.T, rule hosted.Rule, test func(*repository)) {
 	t.Helper()
+	withRules(t, []hosted.Rule{rule}, test)
+}
+
+func withRules(t *testing.T, rules []hosted.Rule, test func(*repository)) {
+	t.Helper()
 	synctest.Test(t, func(t *testing.T) {
-		r, f := newRegistry(t, rule)
+		r, f := newRegistry(t, rules...)
 		test(&repository{t, r, f, pushBlob(t, r, "config"), map[string]oci.Descriptor{}})
 	})
 }
@@ -201,6 +206,8 @@ func TestRetentionKeepsReferrersOfImagesElsewhere(t *testing.T) {
 		p.must(p.r.DeleteManifest(p.t.Context(), imports, sign("imported", imports)))
 		p.must(p.tryPut("nested.sig", oci.Manifest{Subject: new(p.named["hosted.sig"])}))
 
+		p.retainLater("deleted-here.sig deleted.sig hosted.sig imported.sig nested.sig untagged upstream.sig")
+		p.must(p.r.EraseDeleted(p.t.Context())) // until now, their images could have been restored
 		p.retainLater("hosted.sig imported.sig nested.sig untagged upstream.sig")
 	})
 }

@@ -1,6 +1,7 @@
 package hosted
 
 import (
+	"context"
 	"slices"
 	"time"
 
@@ -8,6 +9,7 @@ import (
 	"github.com/pullonce/pullonce/internal/catalog/state"
 	"github.com/pullonce/pullonce/internal/imageapi"
 	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/internal/support/chans"
 )
 
 // A removal is a set of tags and manifests that leave one repository together.
@@ -37,9 +39,10 @@ func (r *Registry) Surround(v catalog.View, action catalog.Action) (before, afte
 			rm.manifests = append(rm.manifests, m)
 		}
 	case catalog.RemoveRepoLink:
+		r.noteUnlinked(r.repository(do.Repository), do.Digest)
 		return r.recordBlob(v, do.Repository, do.Digest), nil
 	}
-	return r.record(v, rm), unlink(v, rm)
+	return r.record(v, rm), r.unlink(v, rm)
 }
 
 // recordBlob returns the actions that keep blob d, if it is part of an image in the repository.
@@ -49,16 +52,13 @@ func (r *Registry) recordBlob(v catalog.View, repository string, d oci.Digest) [
 	if link.Index == 0 || !link.Used || isManifest {
 		return nil
 	}
-
-	blob := deletion{Time: time.Now().UTC(), Cause: imageapi.ByClient, repository: repository, digest: d}
-	blob.Parts = []state.DeletedPart{{Digest: d, Kind: state.PartStored, Size: link.Size}}
-	return blob.store(v)
+	return blobDeletion(repository, d, link.Size).store(v)
 }
 
 // undoably returns the actions that perform rm so that it can be undone. A transaction may be interrupted between any
 // two actions, so the records come first.
 func (r *Registry) undoably(v catalog.View, rm removal) []catalog.Action {
-	return slices.Concat(r.record(v, rm), rm.actions(), unlink(v, rm))
+	return slices.Concat(r.record(v, rm), rm.actions(), r.unlink(v, rm))
 }
 
 // actions returns the actions that delete the tags and manifests. Indexes are deleted first, so that clients never see
@@ -153,7 +153,7 @@ func (r *Registry) describePart(v catalog.View, repository string, d oci.Digest)
 
 // unlink returns the actions that remove the links that only rm's manifests use, so that clients can no longer read
 // these blobs. A push in progress may need them; see Registry.relink.
-func unlink(v catalog.View, rm removal) (actions []catalog.Action) {
+func (r *Registry) unlink(v catalog.View, rm removal) (actions []catalog.Action) {
 	if len(rm.manifests) == 0 {
 		return nil
 	}
@@ -162,6 +162,7 @@ func unlink(v catalog.View, rm removal) (actions []catalog.Action) {
 	var blobs []oci.Digest
 	for _, m := range rm.manifests {
 		removed[m.Descriptor.Digest] = true
+		r.noteUnlinked(rm.repo, m.Descriptor.Digest)
 		blobs = append(append(blobs, m.Descriptor.Digest), m.Blobs...) // a manifest can also be uploaded as a blob
 	}
 
@@ -173,10 +174,36 @@ func unlink(v catalog.View, rm removal) (actions []catalog.Action) {
 	}
 
 	for _, d := range blobs {
-		if _, isLinked := v.RepoLink(rm.repo.Path, d); isLinked && !skipped[d] {
-			skipped[d] = true
-			actions = append(actions, catalog.RemoveRepoLink{Repository: rm.repo.Path, Digest: d, IfUnused: true})
+		if _, isLinked := v.RepoLink(rm.repo.Path, d); !isLinked || skipped[d] {
+			continue
+		}
+
+		skipped[d] = true
+		r.noteUnlinked(rm.repo, d)
+		actions = append(actions, catalog.RemoveRepoLink{Repository: rm.repo.Path, Digest: d, IfUnused: true})
+		if old := readDeletions(v, deletionKeys(rm.repo.Path, d)); len(old) > 0 && old[0].Manifest == nil && !removed[d] {
+			actions = append(actions, forget(old[0].stored...)...) // the blob has come back since a client deleted it
 		}
 	}
 	return actions
+}
+
+func (r *Registry) noteUnlinked(repo oci.Repository, d oci.Digest) {
+	r.unlinked.Store(oci.Image{Repository: repo, Digest: d}, true)
+	chans.Notify(r.newUnlinked)
+}
+
+// AwaitUnlinked blocks until this node, as the catalog leader, deletes manifests or blobs, or until ctx is done. It
+// returns those that it has not returned before. Their deletion may not have been committed yet.
+func (r *Registry) AwaitUnlinked(ctx context.Context) (links []oci.Image) {
+	select {
+	case <-ctx.Done():
+	case <-r.newUnlinked:
+	}
+
+	for link := range r.unlinked.Range {
+		r.unlinked.Delete(link)
+		links = append(links, link.(oci.Image))
+	}
+	return links
 }

@@ -52,6 +52,7 @@ var (
 	callListTagged   = newCall("ListTagged", (*server).ListTagged, 30*time.Second)
 	callWatch        = newCall("Watch", (*server).Watch, 2*time.Second)
 	callRemoveCached = newCall("RemoveCached", (*server).RemoveCached, time.Minute)
+	callUnlink       = newCall("Unlink", (*server).Unlink, 10*time.Second)
 	callChange       = newCall("Change", (*server).Change, time.Minute)
 	callListHosted   = newCall("ListHosted", (*server).ListHosted, time.Minute)
 	callRetain       = newCall("Retain", (*server).Retain, 10*time.Minute)

@@ -83,6 +83,7 @@ func (s *Service) Run(ctx context.Context) error {
 	work.Go(func() { s.follower.run(ctx, s.planChanged) })
 	work.Go(func() { pulls.run(ctx) })
 	work.Go(func() { s.reportRunning(ctx) })
+	work.Go(func() { s.announceUnlinked(ctx) })
 	checkRemovals := make(chan struct{}, 1)
 	work.Go(func() { s.server.applyMissedRemovals(ctx, checkRemovals) })
 

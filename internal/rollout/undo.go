@@ -4,12 +4,18 @@ import (
 	"context"
 	"fmt"
 	"slices"
+	"time"
 
 	"github.com/pullonce/pullonce/internal/catalog"
 	"github.com/pullonce/pullonce/internal/imageapi"
 	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/internal/support/sleep"
 	rolloutpb "github.com/pullonce/pullonce/proto/rollout"
 )
+
+// unlinkDelay gives a deletion time to commit before it is announced, so that no member caches its links again. It also
+// combines a client's requests into few calls.
+const unlinkDelay = time.Second
 
 // ListDeleted returns the deleted images that can be restored; see hosted.Registry.Deleted.
 func (o *Operator) ListDeleted(ctx context.Context, _ imageapi.Request) (imageapi.Result, error) {
@@ -177,4 +183,30 @@ func (l *leader) erase(ctx context.Context, image oci.Image) (*rolloutpb.ChangeR
 		reply.Shared = slices.Sorted(slices.Values(oci.Strings(shared)))
 		return recordRemoval(v, image, erased), nil
 	})
+}
+
+// announceUnlinked tells the reachable members what this node has deleted as the catalog leader, until ctx is done.
+// Otherwise, a member that loses contact with the servers would serve a deleted image from its cache.
+func (s *Service) announceUnlinked(ctx context.Context) {
+	for ctx.Err() == nil {
+		links := s.deps.Hosted.AwaitUnlinked(ctx)
+		if sleep.For(ctx, unlinkDelay) != nil {
+			return
+		}
+
+		for batch := range slices.Chunk(links, imageapi.MaxListed) {
+			q := &rolloutpb.UnlinkRequest{Links: oci.Strings(batch)}
+			invokeAll(ctx, s.client, s.deps.Members.Members(), callUnlink, q)
+		}
+	}
+}
+
+func (s *server) Unlink(_ context.Context, q *rolloutpb.UnlinkRequest) (*rolloutpb.UnlinkReply, error) {
+	links, err := parseAll(q.GetLinks(), oci.ParseImage)
+	for _, link := range links {
+		if s.deps.Hosted.Hosts(link.Repository) {
+			s.deps.Images.RemoveRepoLink(link.Repository, link.Digest)
+		}
+	}
+	return &rolloutpb.UnlinkReply{}, err
 }

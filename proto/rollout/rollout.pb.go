@@ -165,7 +165,7 @@ func (x ChangeRequest_Kind) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use ChangeRequest_Kind.Descriptor instead.
 func (ChangeRequest_Kind) EnumDescriptor() ([]byte, []int) {
-	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{20, 0}
+	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{22, 0}
 }
 
 type SlotRequest_Action int32
@@ -217,7 +217,7 @@ func (x SlotRequest_Action) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use SlotRequest_Action.Descriptor instead.
 func (SlotRequest_Action) EnumDescriptor() ([]byte, []int) {
-	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{24, 0}
+	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{26, 0}
 }
 
 // Engine describes a host's container engine, for the repositories in the request.
@@ -1287,6 +1287,86 @@ func (*RemoveCachedReply) Descriptor() ([]byte, []int) {
 	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{17}
 }
 
+type UnlinkRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Links         []string               `protobuf:"bytes,1,rep,name=links,proto3" json:"links,omitempty"` // as REPOSITORY@DIGEST
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *UnlinkRequest) Reset() {
+	*x = UnlinkRequest{}
+	mi := &file_proto_rollout_rollout_proto_msgTypes[18]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *UnlinkRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*UnlinkRequest) ProtoMessage() {}
+
+func (x *UnlinkRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_proto_rollout_rollout_proto_msgTypes[18]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use UnlinkRequest.ProtoReflect.Descriptor instead.
+func (*UnlinkRequest) Descriptor() ([]byte, []int) {
+	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{18}
+}
+
+func (x *UnlinkRequest) GetLinks() []string {
+	if x != nil {
+		return x.Links
+	}
+	return nil
+}
+
+type UnlinkReply struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *UnlinkReply) Reset() {
+	*x = UnlinkReply{}
+	mi := &file_proto_rollout_rollout_proto_msgTypes[19]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *UnlinkReply) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*UnlinkReply) ProtoMessage() {}
+
+func (x *UnlinkReply) ProtoReflect() protoreflect.Message {
+	mi := &file_proto_rollout_rollout_proto_msgTypes[19]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use UnlinkReply.ProtoReflect.Descriptor instead.
+func (*UnlinkReply) Descriptor() ([]byte, []int) {
+	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{19}
+}
+
 // Hosts selects the hosts to warm.
 type Hosts struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -1298,7 +1378,7 @@ type Hosts struct {
 
 func (x *Hosts) Reset() {
 	*x = Hosts{}
-	mi := &file_proto_rollout_rollout_proto_msgTypes[18]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1310,7 +1390,7 @@ func (x *Hosts) String() string {
 func (*Hosts) ProtoMessage() {}
 
 func (x *Hosts) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_rollout_rollout_proto_msgTypes[18]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1323,7 +1403,7 @@ func (x *Hosts) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Hosts.ProtoReflect.Descriptor instead.
 func (*Hosts) Descriptor() ([]byte, []int) {
-	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{18}
+	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *Hosts) GetText() string {
@@ -1356,7 +1436,7 @@ type Block struct {
 
 func (x *Block) Reset() {
 	*x = Block{}
-	mi := &file_proto_rollout_rollout_proto_msgTypes[19]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1368,7 +1448,7 @@ func (x *Block) String() string {
 func (*Block) ProtoMessage() {}
 
 func (x *Block) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_rollout_rollout_proto_msgTypes[19]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1381,7 +1461,7 @@ func (x *Block) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Block.ProtoReflect.Descriptor instead.
 func (*Block) Descriptor() ([]byte, []int) {
-	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{19}
+	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *Block) GetDigest() string {
@@ -1461,7 +1541,7 @@ type ChangeRequest struct {
 
 func (x *ChangeRequest) Reset() {
 	*x = ChangeRequest{}
-	mi := &file_proto_rollout_rollout_proto_msgTypes[20]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1473,7 +1553,7 @@ func (x *ChangeRequest) String() string {
 func (*ChangeRequest) ProtoMessage() {}
 
 func (x *ChangeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_rollout_rollout_proto_msgTypes[20]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1486,7 +1566,7 @@ func (x *ChangeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ChangeRequest.ProtoReflect.Descriptor instead.
 func (*ChangeRequest) Descriptor() ([]byte, []int) {
-	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{20}
+	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *ChangeRequest) GetKind() ChangeRequest_Kind {
@@ -1632,7 +1712,7 @@ type ChangeReply struct {
 
 func (x *ChangeReply) Reset() {
 	*x = ChangeReply{}
-	mi := &file_proto_rollout_rollout_proto_msgTypes[21]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1644,7 +1724,7 @@ func (x *ChangeReply) String() string {
 func (*ChangeReply) ProtoMessage() {}
 
 func (x *ChangeReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_rollout_rollout_proto_msgTypes[21]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1657,7 +1737,7 @@ func (x *ChangeReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ChangeReply.ProtoReflect.Descriptor instead.
 func (*ChangeReply) Descriptor() ([]byte, []int) {
-	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{21}
+	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *ChangeReply) GetRemoved() []string {
@@ -1683,7 +1763,7 @@ type RetainRequest struct {
 
 func (x *RetainRequest) Reset() {
 	*x = RetainRequest{}
-	mi := &file_proto_rollout_rollout_proto_msgTypes[22]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1695,7 +1775,7 @@ func (x *RetainRequest) String() string {
 func (*RetainRequest) ProtoMessage() {}
 
 func (x *RetainRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_rollout_rollout_proto_msgTypes[22]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1708,7 +1788,7 @@ func (x *RetainRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RetainRequest.ProtoReflect.Descriptor instead.
 func (*RetainRequest) Descriptor() ([]byte, []int) {
-	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{22}
+	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *RetainRequest) GetDryRun() bool {
@@ -1730,7 +1810,7 @@ type RetainReply struct {
 
 func (x *RetainReply) Reset() {
 	*x = RetainReply{}
-	mi := &file_proto_rollout_rollout_proto_msgTypes[23]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1742,7 +1822,7 @@ func (x *RetainReply) String() string {
 func (*RetainReply) ProtoMessage() {}
 
 func (x *RetainReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_rollout_rollout_proto_msgTypes[23]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1755,7 +1835,7 @@ func (x *RetainReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RetainReply.ProtoReflect.Descriptor instead.
 func (*RetainReply) Descriptor() ([]byte, []int) {
-	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{23}
+	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *RetainReply) GetRemovedTags() int64 {
@@ -1797,7 +1877,7 @@ type SlotRequest struct {
 
 func (x *SlotRequest) Reset() {
 	*x = SlotRequest{}
-	mi := &file_proto_rollout_rollout_proto_msgTypes[24]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1809,7 +1889,7 @@ func (x *SlotRequest) String() string {
 func (*SlotRequest) ProtoMessage() {}
 
 func (x *SlotRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_rollout_rollout_proto_msgTypes[24]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1822,7 +1902,7 @@ func (x *SlotRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SlotRequest.ProtoReflect.Descriptor instead.
 func (*SlotRequest) Descriptor() ([]byte, []int) {
-	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{24}
+	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *SlotRequest) GetAction() SlotRequest_Action {
@@ -1855,7 +1935,7 @@ type SlotReply struct {
 
 func (x *SlotReply) Reset() {
 	*x = SlotReply{}
-	mi := &file_proto_rollout_rollout_proto_msgTypes[25]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1867,7 +1947,7 @@ func (x *SlotReply) String() string {
 func (*SlotReply) ProtoMessage() {}
 
 func (x *SlotReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_rollout_rollout_proto_msgTypes[25]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1880,7 +1960,7 @@ func (x *SlotReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SlotReply.ProtoReflect.Descriptor instead.
 func (*SlotReply) Descriptor() ([]byte, []int) {
-	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{25}
+	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *SlotReply) GetAcquired() bool {
@@ -1900,7 +1980,7 @@ type RunningRequest struct {
 
 func (x *RunningRequest) Reset() {
 	*x = RunningRequest{}
-	mi := &file_proto_rollout_rollout_proto_msgTypes[26]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1912,7 +1992,7 @@ func (x *RunningRequest) String() string {
 func (*RunningRequest) ProtoMessage() {}
 
 func (x *RunningRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_rollout_rollout_proto_msgTypes[26]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1925,7 +2005,7 @@ func (x *RunningRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RunningRequest.ProtoReflect.Descriptor instead.
 func (*RunningRequest) Descriptor() ([]byte, []int) {
-	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{26}
+	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *RunningRequest) GetImages() []string {
@@ -1950,7 +2030,7 @@ type RunningReply struct {
 
 func (x *RunningReply) Reset() {
 	*x = RunningReply{}
-	mi := &file_proto_rollout_rollout_proto_msgTypes[27]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1962,7 +2042,7 @@ func (x *RunningReply) String() string {
 func (*RunningReply) ProtoMessage() {}
 
 func (x *RunningReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_rollout_rollout_proto_msgTypes[27]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1975,7 +2055,7 @@ func (x *RunningReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RunningReply.ProtoReflect.Descriptor instead.
 func (*RunningReply) Descriptor() ([]byte, []int) {
-	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{27}
+	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{29}
 }
 
 // Keep is an image that stays warm indefinitely.
@@ -1993,7 +2073,7 @@ type ListHostedReply_Keep struct {
 
 func (x *ListHostedReply_Keep) Reset() {
 	*x = ListHostedReply_Keep{}
-	mi := &file_proto_rollout_rollout_proto_msgTypes[30]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2005,7 +2085,7 @@ func (x *ListHostedReply_Keep) String() string {
 func (*ListHostedReply_Keep) ProtoMessage() {}
 
 func (x *ListHostedReply_Keep) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_rollout_rollout_proto_msgTypes[30]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2074,7 +2154,7 @@ type WatchReply_Layer struct {
 
 func (x *WatchReply_Layer) Reset() {
 	*x = WatchReply_Layer{}
-	mi := &file_proto_rollout_rollout_proto_msgTypes[31]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2086,7 +2166,7 @@ func (x *WatchReply_Layer) String() string {
 func (*WatchReply_Layer) ProtoMessage() {}
 
 func (x *WatchReply_Layer) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_rollout_rollout_proto_msgTypes[31]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2136,7 +2216,7 @@ type ChangeReply_Deleted struct {
 
 func (x *ChangeReply_Deleted) Reset() {
 	*x = ChangeReply_Deleted{}
-	mi := &file_proto_rollout_rollout_proto_msgTypes[33]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2148,7 +2228,7 @@ func (x *ChangeReply_Deleted) String() string {
 func (*ChangeReply_Deleted) ProtoMessage() {}
 
 func (x *ChangeReply_Deleted) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_rollout_rollout_proto_msgTypes[33]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2161,7 +2241,7 @@ func (x *ChangeReply_Deleted) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ChangeReply_Deleted.ProtoReflect.Descriptor instead.
 func (*ChangeReply_Deleted) Descriptor() ([]byte, []int) {
-	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{21, 0}
+	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{23, 0}
 }
 
 func (x *ChangeReply_Deleted) GetNames() []string {
@@ -2203,7 +2283,7 @@ type RetainReply_Decision struct {
 
 func (x *RetainReply_Decision) Reset() {
 	*x = RetainReply_Decision{}
-	mi := &file_proto_rollout_rollout_proto_msgTypes[34]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2215,7 +2295,7 @@ func (x *RetainReply_Decision) String() string {
 func (*RetainReply_Decision) ProtoMessage() {}
 
 func (x *RetainReply_Decision) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_rollout_rollout_proto_msgTypes[34]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2228,7 +2308,7 @@ func (x *RetainReply_Decision) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RetainReply_Decision.ProtoReflect.Descriptor instead.
 func (*RetainReply_Decision) Descriptor() ([]byte, []int) {
-	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{23, 0}
+	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{25, 0}
 }
 
 func (x *RetainReply_Decision) GetImage() string {
@@ -2356,7 +2436,10 @@ const file_proto_rollout_rollout_proto_rawDesc = "" +
 	"\x13RemoveCachedRequest\x12\x14\n" +
 	"\x05image\x18\x01 \x01(\tR\x05image\x12\x18\n" +
 	"\adigests\x18\x02 \x03(\tR\adigests\"\x13\n" +
-	"\x11RemoveCachedReply\"6\n" +
+	"\x11RemoveCachedReply\"%\n" +
+	"\rUnlinkRequest\x12\x14\n" +
+	"\x05links\x18\x01 \x03(\tR\x05links\"\r\n" +
+	"\vUnlinkReply\"6\n" +
 	"\x05Hosts\x12\x12\n" +
 	"\x04text\x18\x01 \x01(\tR\x04text\x12\x19\n" +
 	"\bmax_hash\x18\x02 \x01(\x04R\amaxHash\"\xc8\x01\n" +
@@ -2451,7 +2534,7 @@ const file_proto_rollout_rollout_proto_rawDesc = "" +
 	"\x0eRunningRequest\x12\x16\n" +
 	"\x06images\x18\x01 \x03(\tR\x06images\x12\x1a\n" +
 	"\bplatform\x18\x02 \x01(\tR\bplatform\"\x0e\n" +
-	"\fRunningReply2\xb2\b\n" +
+	"\fRunningReply2\xfc\b\n" +
 	"\aRollout\x12C\n" +
 	"\x05Check\x12\x1d.pullonce.rollout.HostRequest\x1a\x1b.pullonce.rollout.HostReply\x12F\n" +
 	"\bProgress\x12\x1d.pullonce.rollout.HostRequest\x1a\x1b.pullonce.rollout.HostReply\x12B\n" +
@@ -2464,6 +2547,7 @@ const file_proto_rollout_rollout_proto_rawDesc = "" +
 	"ListTagged\x12\x1d.pullonce.rollout.ListRequest\x1a!.pullonce.rollout.ListStoredReply\x12E\n" +
 	"\x05Watch\x12\x1e.pullonce.rollout.WatchRequest\x1a\x1c.pullonce.rollout.WatchReply\x12Z\n" +
 	"\fRemoveCached\x12%.pullonce.rollout.RemoveCachedRequest\x1a#.pullonce.rollout.RemoveCachedReply\x12H\n" +
+	"\x06Unlink\x12\x1f.pullonce.rollout.UnlinkRequest\x1a\x1d.pullonce.rollout.UnlinkReply\x12H\n" +
 	"\x06Change\x12\x1f.pullonce.rollout.ChangeRequest\x1a\x1d.pullonce.rollout.ChangeReply\x12N\n" +
 	"\n" +
 	"ListHosted\x12\x1d.pullonce.rollout.ListRequest\x1a!.pullonce.rollout.ListHostedReply\x12H\n" +
@@ -2484,7 +2568,7 @@ func file_proto_rollout_rollout_proto_rawDescGZIP() []byte {
 }
 
 var file_proto_rollout_rollout_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
-var file_proto_rollout_rollout_proto_msgTypes = make([]protoimpl.MessageInfo, 35)
+var file_proto_rollout_rollout_proto_msgTypes = make([]protoimpl.MessageInfo, 37)
 var file_proto_rollout_rollout_proto_goTypes = []any{
 	(HostReply_Step)(0),          // 0: pullonce.rollout.HostReply.Step
 	(ChangeRequest_Kind)(0),      // 1: pullonce.rollout.ChangeRequest.Kind
@@ -2507,44 +2591,46 @@ var file_proto_rollout_rollout_proto_goTypes = []any{
 	(*WatchReply)(nil),           // 18: pullonce.rollout.WatchReply
 	(*RemoveCachedRequest)(nil),  // 19: pullonce.rollout.RemoveCachedRequest
 	(*RemoveCachedReply)(nil),    // 20: pullonce.rollout.RemoveCachedReply
-	(*Hosts)(nil),                // 21: pullonce.rollout.Hosts
-	(*Block)(nil),                // 22: pullonce.rollout.Block
-	(*ChangeRequest)(nil),        // 23: pullonce.rollout.ChangeRequest
-	(*ChangeReply)(nil),          // 24: pullonce.rollout.ChangeReply
-	(*RetainRequest)(nil),        // 25: pullonce.rollout.RetainRequest
-	(*RetainReply)(nil),          // 26: pullonce.rollout.RetainReply
-	(*SlotRequest)(nil),          // 27: pullonce.rollout.SlotRequest
-	(*SlotReply)(nil),            // 28: pullonce.rollout.SlotReply
-	(*RunningRequest)(nil),       // 29: pullonce.rollout.RunningRequest
-	(*RunningReply)(nil),         // 30: pullonce.rollout.RunningReply
-	nil,                          // 31: pullonce.rollout.Engine.TagsEntry
-	nil,                          // 32: pullonce.rollout.Engine.RunningEntry
-	(*ListHostedReply_Keep)(nil), // 33: pullonce.rollout.ListHostedReply.Keep
-	(*WatchReply_Layer)(nil),     // 34: pullonce.rollout.WatchReply.Layer
-	nil,                          // 35: pullonce.rollout.WatchReply.FromPeersEntry
-	(*ChangeReply_Deleted)(nil),  // 36: pullonce.rollout.ChangeReply.Deleted
-	(*RetainReply_Decision)(nil), // 37: pullonce.rollout.RetainReply.Decision
+	(*UnlinkRequest)(nil),        // 21: pullonce.rollout.UnlinkRequest
+	(*UnlinkReply)(nil),          // 22: pullonce.rollout.UnlinkReply
+	(*Hosts)(nil),                // 23: pullonce.rollout.Hosts
+	(*Block)(nil),                // 24: pullonce.rollout.Block
+	(*ChangeRequest)(nil),        // 25: pullonce.rollout.ChangeRequest
+	(*ChangeReply)(nil),          // 26: pullonce.rollout.ChangeReply
+	(*RetainRequest)(nil),        // 27: pullonce.rollout.RetainRequest
+	(*RetainReply)(nil),          // 28: pullonce.rollout.RetainReply
+	(*SlotRequest)(nil),          // 29: pullonce.rollout.SlotRequest
+	(*SlotReply)(nil),            // 30: pullonce.rollout.SlotReply
+	(*RunningRequest)(nil),       // 31: pullonce.rollout.RunningRequest
+	(*RunningReply)(nil),         // 32: pullonce.rollout.RunningReply
+	nil,                          // 33: pullonce.rollout.Engine.TagsEntry
+	nil,                          // 34: pullonce.rollout.Engine.RunningEntry
+	(*ListHostedReply_Keep)(nil), // 35: pullonce.rollout.ListHostedReply.Keep
+	(*WatchReply_Layer)(nil),     // 36: pullonce.rollout.WatchReply.Layer
+	nil,                          // 37: pullonce.rollout.WatchReply.FromPeersEntry
+	(*ChangeReply_Deleted)(nil),  // 38: pullonce.rollout.ChangeReply.Deleted
+	(*RetainReply_Decision)(nil), // 39: pullonce.rollout.RetainReply.Decision
 }
 var file_proto_rollout_rollout_proto_depIdxs = []int32{
-	31, // 0: pullonce.rollout.Engine.tags:type_name -> pullonce.rollout.Engine.TagsEntry
-	32, // 1: pullonce.rollout.Engine.running:type_name -> pullonce.rollout.Engine.RunningEntry
+	33, // 0: pullonce.rollout.Engine.tags:type_name -> pullonce.rollout.Engine.TagsEntry
+	34, // 1: pullonce.rollout.Engine.running:type_name -> pullonce.rollout.Engine.RunningEntry
 	5,  // 2: pullonce.rollout.HostRequest.warmup:type_name -> pullonce.rollout.Warmup
-	21, // 3: pullonce.rollout.Warmup.hosts:type_name -> pullonce.rollout.Hosts
+	23, // 3: pullonce.rollout.Warmup.hosts:type_name -> pullonce.rollout.Hosts
 	0,  // 4: pullonce.rollout.HostReply.step:type_name -> pullonce.rollout.HostReply.Step
 	3,  // 5: pullonce.rollout.HostReply.engine:type_name -> pullonce.rollout.Engine
 	3,  // 6: pullonce.rollout.SyncReply.engine:type_name -> pullonce.rollout.Engine
 	14, // 7: pullonce.rollout.ListStoredReply.images:type_name -> pullonce.rollout.ListedImage
 	3,  // 8: pullonce.rollout.ListStoredReply.engine:type_name -> pullonce.rollout.Engine
 	14, // 9: pullonce.rollout.ListHostedReply.images:type_name -> pullonce.rollout.ListedImage
-	33, // 10: pullonce.rollout.ListHostedReply.keeps:type_name -> pullonce.rollout.ListHostedReply.Keep
-	34, // 11: pullonce.rollout.WatchReply.layers:type_name -> pullonce.rollout.WatchReply.Layer
-	35, // 12: pullonce.rollout.WatchReply.from_peers:type_name -> pullonce.rollout.WatchReply.FromPeersEntry
+	35, // 10: pullonce.rollout.ListHostedReply.keeps:type_name -> pullonce.rollout.ListHostedReply.Keep
+	36, // 11: pullonce.rollout.WatchReply.layers:type_name -> pullonce.rollout.WatchReply.Layer
+	37, // 12: pullonce.rollout.WatchReply.from_peers:type_name -> pullonce.rollout.WatchReply.FromPeersEntry
 	3,  // 13: pullonce.rollout.WatchReply.engine:type_name -> pullonce.rollout.Engine
 	1,  // 14: pullonce.rollout.ChangeRequest.kind:type_name -> pullonce.rollout.ChangeRequest.Kind
-	21, // 15: pullonce.rollout.ChangeRequest.hosts:type_name -> pullonce.rollout.Hosts
-	22, // 16: pullonce.rollout.ChangeRequest.block:type_name -> pullonce.rollout.Block
-	36, // 17: pullonce.rollout.ChangeReply.deleted:type_name -> pullonce.rollout.ChangeReply.Deleted
-	37, // 18: pullonce.rollout.RetainReply.decisions:type_name -> pullonce.rollout.RetainReply.Decision
+	23, // 15: pullonce.rollout.ChangeRequest.hosts:type_name -> pullonce.rollout.Hosts
+	24, // 16: pullonce.rollout.ChangeRequest.block:type_name -> pullonce.rollout.Block
+	38, // 17: pullonce.rollout.ChangeReply.deleted:type_name -> pullonce.rollout.ChangeReply.Deleted
+	39, // 18: pullonce.rollout.RetainReply.decisions:type_name -> pullonce.rollout.RetainReply.Decision
 	2,  // 19: pullonce.rollout.SlotRequest.action:type_name -> pullonce.rollout.SlotRequest.Action
 	4,  // 20: pullonce.rollout.Rollout.Check:input_type -> pullonce.rollout.HostRequest
 	4,  // 21: pullonce.rollout.Rollout.Progress:input_type -> pullonce.rollout.HostRequest
@@ -2555,27 +2641,29 @@ var file_proto_rollout_rollout_proto_depIdxs = []int32{
 	13, // 26: pullonce.rollout.Rollout.ListTagged:input_type -> pullonce.rollout.ListRequest
 	17, // 27: pullonce.rollout.Rollout.Watch:input_type -> pullonce.rollout.WatchRequest
 	19, // 28: pullonce.rollout.Rollout.RemoveCached:input_type -> pullonce.rollout.RemoveCachedRequest
-	23, // 29: pullonce.rollout.Rollout.Change:input_type -> pullonce.rollout.ChangeRequest
-	13, // 30: pullonce.rollout.Rollout.ListHosted:input_type -> pullonce.rollout.ListRequest
-	25, // 31: pullonce.rollout.Rollout.Retain:input_type -> pullonce.rollout.RetainRequest
-	27, // 32: pullonce.rollout.Rollout.Slot:input_type -> pullonce.rollout.SlotRequest
-	29, // 33: pullonce.rollout.Rollout.Running:input_type -> pullonce.rollout.RunningRequest
-	6,  // 34: pullonce.rollout.Rollout.Check:output_type -> pullonce.rollout.HostReply
-	6,  // 35: pullonce.rollout.Rollout.Progress:output_type -> pullonce.rollout.HostReply
-	8,  // 36: pullonce.rollout.Rollout.Sync:output_type -> pullonce.rollout.SyncReply
-	10, // 37: pullonce.rollout.Rollout.Resolve:output_type -> pullonce.rollout.ResolveReply
-	12, // 38: pullonce.rollout.Rollout.LastKnown:output_type -> pullonce.rollout.LastKnownReply
-	15, // 39: pullonce.rollout.Rollout.ListStored:output_type -> pullonce.rollout.ListStoredReply
-	15, // 40: pullonce.rollout.Rollout.ListTagged:output_type -> pullonce.rollout.ListStoredReply
-	18, // 41: pullonce.rollout.Rollout.Watch:output_type -> pullonce.rollout.WatchReply
-	20, // 42: pullonce.rollout.Rollout.RemoveCached:output_type -> pullonce.rollout.RemoveCachedReply
-	24, // 43: pullonce.rollout.Rollout.Change:output_type -> pullonce.rollout.ChangeReply
-	16, // 44: pullonce.rollout.Rollout.ListHosted:output_type -> pullonce.rollout.ListHostedReply
-	26, // 45: pullonce.rollout.Rollout.Retain:output_type -> pullonce.rollout.RetainReply
-	28, // 46: pullonce.rollout.Rollout.Slot:output_type -> pullonce.rollout.SlotReply
-	30, // 47: pullonce.rollout.Rollout.Running:output_type -> pullonce.rollout.RunningReply
-	34, // [34:48] is the sub-list for method output_type
-	20, // [20:34] is the sub-list for method input_type
+	21, // 29: pullonce.rollout.Rollout.Unlink:input_type -> pullonce.rollout.UnlinkRequest
+	25, // 30: pullonce.rollout.Rollout.Change:input_type -> pullonce.rollout.ChangeRequest
+	13, // 31: pullonce.rollout.Rollout.ListHosted:input_type -> pullonce.rollout.ListRequest
+	27, // 32: pullonce.rollout.Rollout.Retain:input_type -> pullonce.rollout.RetainRequest
+	29, // 33: pullonce.rollout.Rollout.Slot:input_type -> pullonce.rollout.SlotRequest
+	31, // 34: pullonce.rollout.Rollout.Running:input_type -> pullonce.rollout.RunningRequest
+	6,  // 35: pullonce.rollout.Rollout.Check:output_type -> pullonce.rollout.HostReply
+	6,  // 36: pullonce.rollout.Rollout.Progress:output_type -> pullonce.rollout.HostReply
+	8,  // 37: pullonce.rollout.Rollout.Sync:output_type -> pullonce.rollout.SyncReply
+	10, // 38: pullonce.rollout.Rollout.Resolve:output_type -> pullonce.rollout.ResolveReply
+	12, // 39: pullonce.rollout.Rollout.LastKnown:output_type -> pullonce.rollout.LastKnownReply
+	15, // 40: pullonce.rollout.Rollout.ListStored:output_type -> pullonce.rollout.ListStoredReply
+	15, // 41: pullonce.rollout.Rollout.ListTagged:output_type -> pullonce.rollout.ListStoredReply
+	18, // 42: pullonce.rollout.Rollout.Watch:output_type -> pullonce.rollout.WatchReply
+	20, // 43: pullonce.rollout.Rollout.RemoveCached:output_type -> pullonce.rollout.RemoveCachedReply
+	22, // 44: pullonce.rollout.Rollout.Unlink:output_type -> pullonce.rollout.UnlinkReply
+	26, // 45: pullonce.rollout.Rollout.Change:output_type -> pullonce.rollout.ChangeReply
+	16, // 46: pullonce.rollout.Rollout.ListHosted:output_type -> pullonce.rollout.ListHostedReply
+	28, // 47: pullonce.rollout.Rollout.Retain:output_type -> pullonce.rollout.RetainReply
+	30, // 48: pullonce.rollout.Rollout.Slot:output_type -> pullonce.rollout.SlotReply
+	32, // 49: pullonce.rollout.Rollout.Running:output_type -> pullonce.rollout.RunningReply
+	35, // [35:50] is the sub-list for method output_type
+	20, // [20:35] is the sub-list for method input_type
 	20, // [20:20] is the sub-list for extension type_name
 	20, // [20:20] is the sub-list for extension extendee
 	0,  // [0:20] is the sub-list for field type_name
@@ -2592,7 +2680,7 @@ func file_proto_rollout_rollout_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_proto_rollout_rollout_proto_rawDesc), len(file_proto_rollout_rollout_proto_rawDesc)),
 			NumEnums:      3,
-			NumMessages:   35,
+			NumMessages:   37,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

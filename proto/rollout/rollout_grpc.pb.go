@@ -32,6 +32,7 @@ const (
 	Rollout_ListTagged_FullMethodName   = "/pullonce.rollout.Rollout/ListTagged"
 	Rollout_Watch_FullMethodName        = "/pullonce.rollout.Rollout/Watch"
 	Rollout_RemoveCached_FullMethodName = "/pullonce.rollout.Rollout/RemoveCached"
+	Rollout_Unlink_FullMethodName       = "/pullonce.rollout.Rollout/Unlink"
 	Rollout_Change_FullMethodName       = "/pullonce.rollout.Rollout/Change"
 	Rollout_ListHosted_FullMethodName   = "/pullonce.rollout.Rollout/ListHosted"
 	Rollout_Retain_FullMethodName       = "/pullonce.rollout.Rollout/Retain"
@@ -62,6 +63,8 @@ type RolloutClient interface {
 	Watch(ctx context.Context, in *WatchRequest, opts ...grpc.CallOption) (*WatchReply, error)
 	// RemoveCached deletes an upstream image from the node's cache.
 	RemoveCached(ctx context.Context, in *RemoveCachedRequest, opts ...grpc.CallOption) (*RemoveCachedReply, error)
+	// Unlink makes the node forget that hosted repositories had the given manifests and blobs.
+	Unlink(ctx context.Context, in *UnlinkRequest, opts ...grpc.CallOption) (*UnlinkReply, error)
 	// Change pins, warms, blocks, retags or removes images.
 	Change(ctx context.Context, in *ChangeRequest, opts ...grpc.CallOption) (*ChangeReply, error)
 	// ListHosted returns the hosted and imported images.
@@ -172,6 +175,16 @@ func (c *rolloutClient) RemoveCached(ctx context.Context, in *RemoveCachedReques
 	return out, nil
 }
 
+func (c *rolloutClient) Unlink(ctx context.Context, in *UnlinkRequest, opts ...grpc.CallOption) (*UnlinkReply, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(UnlinkReply)
+	err := c.cc.Invoke(ctx, Rollout_Unlink_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *rolloutClient) Change(ctx context.Context, in *ChangeRequest, opts ...grpc.CallOption) (*ChangeReply, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(ChangeReply)
@@ -245,6 +258,8 @@ type RolloutServer interface {
 	Watch(context.Context, *WatchRequest) (*WatchReply, error)
 	// RemoveCached deletes an upstream image from the node's cache.
 	RemoveCached(context.Context, *RemoveCachedRequest) (*RemoveCachedReply, error)
+	// Unlink makes the node forget that hosted repositories had the given manifests and blobs.
+	Unlink(context.Context, *UnlinkRequest) (*UnlinkReply, error)
 	// Change pins, warms, blocks, retags or removes images.
 	Change(context.Context, *ChangeRequest) (*ChangeReply, error)
 	// ListHosted returns the hosted and imported images.
@@ -291,6 +306,9 @@ func (UnimplementedRolloutServer) Watch(context.Context, *WatchRequest) (*WatchR
 }
 func (UnimplementedRolloutServer) RemoveCached(context.Context, *RemoveCachedRequest) (*RemoveCachedReply, error) {
 	return nil, status.Error(codes.Unimplemented, "method RemoveCached not implemented")
+}
+func (UnimplementedRolloutServer) Unlink(context.Context, *UnlinkRequest) (*UnlinkReply, error) {
+	return nil, status.Error(codes.Unimplemented, "method Unlink not implemented")
 }
 func (UnimplementedRolloutServer) Change(context.Context, *ChangeRequest) (*ChangeReply, error) {
 	return nil, status.Error(codes.Unimplemented, "method Change not implemented")
@@ -490,6 +508,24 @@ func _Rollout_RemoveCached_Handler(srv interface{}, ctx context.Context, dec fun
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Rollout_Unlink_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(UnlinkRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(RolloutServer).Unlink(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Rollout_Unlink_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(RolloutServer).Unlink(ctx, req.(*UnlinkRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _Rollout_Change_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(ChangeRequest)
 	if err := dec(in); err != nil {
@@ -622,6 +658,10 @@ var Rollout_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "RemoveCached",
 			Handler:    _Rollout_RemoveCached_Handler,
+		},
+		{
+			MethodName: "Unlink",
+			Handler:    _Rollout_Unlink_Handler,
 		},
 		{
 			MethodName: "Change",

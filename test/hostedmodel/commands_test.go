@@ -51,6 +51,12 @@ func (w *world) perform(s step, before view) error {
 		_, err = w.command(imageapi.SetBlock, q)
 	case "rm":
 		_, err = w.command(imageapi.Remove, w.request(s))
+	case "delete":
+		err = w.deleteAsClient(s)
+	case "undo":
+		_, err = w.command(imageapi.Restore, w.request(s))
+	case "erase":
+		err = w.erase(s)
 	case "run":
 		err = w.run(s.image)
 	case "prune":
@@ -68,6 +74,10 @@ func (w *world) perform(s step, before view) error {
 	case "servers": // see startWorld
 	default:
 		w.t.Fatalf("step %q has an unknown verb", s)
+	}
+
+	if s.has(crash) {
+		w.cutPower()
 	}
 	return err
 }

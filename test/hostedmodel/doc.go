@@ -17,6 +17,11 @@
 //  8. The newest keep_digests versions of the newest keep_tags tags survive, even if the tag has been deleted.
 //  9. Read errors and repairable damage change nothing. Afterwards, an emptied agent can pull every stored image, and
 //     no replica of a damaged layer is still damaged.
+//  10. A deleted image is listed as restorable until it is restored or erased, or the farm is restored from a backup.
+//  11. The agent serves neither the manifest nor the layers of a deleted image.
+//  12. An undo succeeds unless the image is blocked. The image can then be pulled, has its tag unless that was reused,
+//     and survives prunes.
+//  13. An erased image is not listed, and its layers are gone from the disks.
 //
 // There are three exceptions, which the code marks with their letters:
 //
@@ -32,7 +37,7 @@
 //
 // The images v1, v2 and so on belong to one hosted repository, as do all tags except "base". The tag "base" and the
 // images b1, b2 and so on belong to a repository on Docker Hub, and these images share a layer. An image is built when
-// a story first mentions it. These are the steps (commands_test.go and faults_test.go):
+// a story first mentions it. These are the steps (commands_test.go, faults_test.go and undo_test.go):
 //
 //	servers            as the first step, use three servers instead of one
 //	push [TAG] IMAGE   push by tag or digest; add "multi" for two platforms, and "onbase" to use the shared layer
@@ -47,6 +52,10 @@
 //	keep TAG|IMAGE     p2pctl warm --keep
 //	block IMAGE        p2pctl image block --no-rollback
 //	rm TAG|IMAGE       p2pctl image rm
+//	delete TAG|IMAGE   send a client's DELETE request
+//	undo IMAGE         p2pctl image restore
+//	erase [IMAGE]      p2pctl image erase, with --all-deleted if there is no image
+//	… crash            cut the servers' power as soon as the command has returned
 //	run IMAGE          pull the image on the agent, and report a container that runs it
 //	prune              wait for the retention periods to end, and run p2pctl image prune
 //	backup             export all hosted and imported images

@@ -37,7 +37,10 @@ func (w *world) failReads() {
 // damage damages the largest layer of an image, and checks that the farm restores it (property 9). It returns an error
 // if the farm does not store the image.
 func (w *world) damage(s step, before view) error {
-	if !before.stored[s.image] || before.blocked[s.image] {
+	servers := w.farm.Servers()
+	needsBackup := s.has(repair) || len(servers) == 1
+	isReplicated := before.stored[s.image] || before.deleted[s.image] && !needsBackup
+	if !isReplicated || before.blocked[s.image] {
 		return errors.New("the image is not available")
 	}
 
@@ -51,8 +54,6 @@ func (w *world) damage(s step, before view) error {
 	d, err := oci.ParseDigest(layer.Digest.String())
 	testfarm.NoError(w.t, err)
 
-	servers := w.farm.Servers()
-	needsBackup := s.has(repair) || len(servers) == 1
 	if needsBackup {
 		w.export()
 	}

@@ -22,6 +22,10 @@ type memory struct {
 
 	everSet  []string            // like pushedTags, but includes deleted tags
 	versions map[string][]string // the images that each tag was set to, newest last
+
+	gone     map[string]bool   // images that were deleted, and have not come back
+	undone   map[string]bool   // images that were restored by an undo
+	lostTags map[string]string // a tag that each image had when it was last deleted
 }
 
 // remember updates the memory after a step.
@@ -32,6 +36,8 @@ func (w *world) remember(s step, refusal error, before, after view) {
 			w.deletedTags[tag] = true
 		}
 	}
+
+	w.rememberDeletions(s, refusal, before, after)
 
 	setsTag := s.verb == "push" || s.verb == "retag" || s.verb == "import"
 	switch {
@@ -51,7 +57,7 @@ func (w *world) remember(s step, refusal error, before, after view) {
 		if s.tag == baseTag {
 			w.imported = s.image
 		}
-	case s.verb == "rm":
+	case s.verb == "rm", s.verb == "delete", s.verb == "erase":
 		if image := w.subjectOf(s, before); !after.stored[image] {
 			w.removed[image] = true
 		}
@@ -65,6 +71,7 @@ func without(names []string, name string) []string {
 // check checks all properties that apply to a step.
 func (w *world) check(s step, refusal error, before, after view) {
 	w.checkBlocks(after)
+	w.checkDeletions(s, refusal, before, after)
 	if isFault(s) { // property 9
 		w.checkSideEffects(step{}, nil, before, after)
 		w.checkPulls(w.neededImages(s, before, after))
@@ -256,7 +263,7 @@ func (w *world) checkVersions(before, after view) {
 
 // checkSideEffects checks property 6.
 func (w *world) checkSideEffects(s step, refusal error, before, after view) {
-	named := w.namedBy(s, before)
+	named := w.namedBy(s, before, after)
 	if refusal != nil {
 		named = nil
 	}
@@ -275,7 +282,7 @@ func (w *world) checkSideEffects(s step, refusal error, before, after view) {
 
 	// A tag also gets another rollback target if the command removes or blocks the old target.
 	report("rollback target of", slices.DeleteFunc(changed(before.targets, after.targets), func(tag string) bool {
-		return named[before.targets[tag]]
+		return named[before.targets[tag]] || s.verb == "undo" && named[after.targets[tag]]
 	}))
 
 	report("image", slices.DeleteFunc(changed(before.stored, after.stored), func(image string) bool {
@@ -285,12 +292,19 @@ func (w *world) checkSideEffects(s step, refusal error, before, after view) {
 }
 
 // namedBy returns the tags and images that a command may change.
-func (w *world) namedBy(s step, before view) map[string]bool {
+func (w *world) namedBy(s step, before, after view) map[string]bool {
 	named := map[string]bool{s.tag: true, s.image: true}
 	switch s.verb {
 	case "sign":
 		named[w.signatureTag(s.image)] = true
-	case "rm", "block":
+	case "undo": // it must not move a tag that the farm already has
+		for tag, image := range after.tags {
+			if ownerOf(image) == s.image && !before.stored[before.tags[tag]] {
+				named[tag] = true
+			}
+		}
+		named[s.image] = true
+	case "rm", "block", "delete", "erase":
 		image := w.subjectOf(s, before)
 		named[image] = true
 		for tag, tagged := range before.tags {

@@ -24,6 +24,7 @@ const (
 	repair  = "repair"
 	apart   = "apart"
 	large   = "large"
+	crash   = "crash"
 )
 
 func (s step) has(option string) bool { return slices.Contains(s.options, option) }
@@ -47,7 +48,7 @@ func parseStory(text string) ([]step, error) {
 		s := step{verb: words[0]}
 		for _, word := range words[1:] {
 			switch {
-			case slices.Contains([]string{multi, onBase, replace, repair, apart, large}, word):
+			case slices.Contains([]string{multi, onBase, replace, repair, apart, large, crash}, word):
 				s.options = append(s.options, word)
 			case imageName.MatchString(word):
 				s.image = word
@@ -122,6 +123,7 @@ func randomStory(seed uint64) []step {
 	if a.oneIn(2) {
 		slices.Reverse(last)
 	}
+	a.addDeletions()
 	a.addFaults(seed)
 	return append(a.story, last...)
 }

@@ -20,6 +20,9 @@ type view struct {
 	stored  map[string]bool // hosted and imported images that p2pctl image ls lists
 	blocked map[string]bool // images and their platforms
 	kept    map[string]bool // tags and images that have a keep rule
+
+	deleted     map[string]bool // images that p2pctl image ls --deleted lists with their data
+	deletedTags []step          // the tags in that list, with their images
 }
 
 // observe returns the current view. Its requests count as pulls, which is why a prune waits first.
@@ -52,6 +55,8 @@ func (w *world) observe() view {
 		name := w.withImageNames(rule.Name)
 		v.kept[name[strings.LastIndexAny(name, ":@")+1:]] = true
 	}
+
+	w.observeDeleted(&v)
 
 	for _, tag := range sorted(w.tags) {
 		if image := w.resolve(tag, v.blocked); image != "" {

@@ -69,6 +69,9 @@ func startWorld(t *testing.T, seed uint64, story []step) *world {
 	w := &world{
 		removed:     map[string]bool{},
 		deletedTags: map[string]bool{},
+		gone:        map[string]bool{},
+		undone:      map[string]bool{},
+		lostTags:    map[string]string{},
 		versions:    map[string][]string{},
 		t:           t,
 		dir:         t.TempDir(),

@@ -57,6 +57,7 @@ var warningKinds = [...]warningKind{
 		adminapi.WarnCopies,
 		"start or replace any missing servers, and do not shut down any server until replication is complete",
 	},
+	{adminapi.WarnRetention, "if the rule is wrong, correct it and run `p2pctl image restore IMAGE` on a server"},
 	{adminapi.WarnUpstream, "check the internet connection, the proxy and the upstream's status page"},
 	{adminapi.WarnClock, "run `timedatectl` on that host"},
 	{adminapi.WarnCache, "raise cache.max_size on that host"},

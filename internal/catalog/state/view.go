@@ -87,8 +87,11 @@ func (v View) Repositories(after string, n int) []string {
 	return names
 }
 
-// HasRepository reports whether a repository has at least one manifest or linked blob.
+// HasRepository reports whether a repository has at least one manifest, linked blob or deleted image.
 func (v View) HasRepository(repository string) bool {
+	for range v.Settings(DeletedKeys+repository+"@", "") {
+		return true
+	}
 	if m, ok := v.s.manifests.first(manifestKey(repository, oci.Digest{})); ok && m.Repository == repository {
 		return true
 	}

@@ -89,6 +89,7 @@ var rules = map[string]Rule{
 	"/pullonce.rollout.Rollout/Progress":     forwardable,
 	"/pullonce.rollout.Rollout/Sync":         serverToAny,
 	"/pullonce.rollout.Rollout/RemoveCached": serverToAny,
+	"/pullonce.rollout.Rollout/Unlink":       serverToAny,
 	"/pullonce.rollout.Rollout/ListStored":   forwardable,
 	"/pullonce.rollout.Rollout/Watch":        forwardable,
 	"/pullonce.rollout.Rollout/ListTagged":   anyToServer,

@@ -6,6 +6,7 @@ import (
 	"net/http"
 	"testing"
 
+	"github.com/pullonce/pullonce/internal/imageapi"
 	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/test/testfarm"
 )
@@ -120,10 +121,10 @@ func checkDeleteVisibility(t *testing.T, f *testfarm.Farm) {
 	wantRejected(h, http.StatusNotFound, "MANIFEST_UNKNOWN", http.MethodDelete, "/manifests/kept", nil)
 	wantRejected(h, http.StatusNotFound, "MANIFEST_UNKNOWN", http.MethodDelete, "/manifests/"+m.Digest.String(), nil)
 
-	h.Put(m, "back") // the manifest's blobs are still in the repository
+	runCommand(t, f, imageapi.Restore, h.Name+":kept")
 	for _, n := range f.Nodes {
-		if err := h.At(n).Pull("back"); err != nil {
-			t.Errorf("pull after pushing the deleted manifest again: %v", err)
+		if err := h.At(n).Pull("kept"); err != nil {
+			t.Errorf("pull after restoring the deleted manifest: %v", err)
 		}
 	}
 }

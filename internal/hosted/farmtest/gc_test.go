@@ -21,6 +21,7 @@ import (
 func startGCFarm(t *testing.T, nodes int, grace time.Duration) *testfarm.Farm {
 	return testfarm.Start(t, testfarm.Options{Servers: nodes, Change: func(_ int, c *node.Config) {
 		c.Hosted.Grace = grace
+		c.Hosted.UndoPeriod = grace
 	}})
 }
 
@@ -67,10 +68,11 @@ func TestGCRemovesOnlyUnreferencedBlobs(t *testing.T) {
 		}
 
 		h.Want(http.StatusAccepted, http.MethodDelete, "/manifests/"+gone.Digest.String(), nil)
-		// The deleted manifest, its config and its first layer are now unreferenced. Another repository still uses the
-		// second layer.
-		repoLinks := []string{gone.Config.Digest.String(), gone.Layers[0].Digest.String(), shared.Digest.String()}
-		wantBytes := 3 * (gone.Config.Size + gone.Layers[0].Size + int64(len(gone.Raw)))
+		// The deleted manifest, its config and its first layer are now unreferenced, like the blob of an abandoned push.
+		// Another repository still uses the second layer.
+		abandoned := h.Blob([]byte("abandoned"))
+		repoLinks := []string{abandoned.Digest.String()}
+		wantBytes := 3 * (gone.Config.Size + gone.Layers[0].Size + int64(len(gone.Raw)) + abandoned.Size)
 		checkReport := func(c adminapi.GarbageReport, dryRun bool) {
 			t.Helper()
 			var unlinked []string
@@ -83,14 +85,14 @@ func TestGCRemovesOnlyUnreferencedBlobs(t *testing.T) {
 
 			slices.Sort(unlinked)
 			slices.Sort(repoLinks)
-			if c.DryRun != dryRun || c.UnusedLinks != 3 ||
-				!slices.Equal(unlinked, repoLinks) || c.Blobs != 9 || c.Bytes != wantBytes || len(c.Nodes) != 3 {
-				t.Errorf("CollectGarbage(dryRun=%v) = %+v; want 3 links, 3 nodes and 9 blobs totaling %d bytes",
+			if c.DryRun != dryRun || c.UnusedLinks != 1 ||
+				!slices.Equal(unlinked, repoLinks) || c.Blobs != 12 || c.Bytes != wantBytes || len(c.Nodes) != 3 {
+				t.Errorf("CollectGarbage(dryRun=%v) = %+v; want 1 link, 3 nodes and 12 blobs totaling %d bytes",
 					dryRun, c, wantBytes)
 			}
 		}
 
-		f.Eventually("a dry run to report 9 blobs", func() bool { return collect(t, f.Nodes[0], true).Blobs == 9 })
+		f.Eventually("a dry run to report 12 blobs", func() bool { return collect(t, f.Nodes[0], true).Blobs == 12 })
 		before := testfarm.HostedOf(t, f.Nodes[0]).Blobs
 		for _, n := range f.Nodes {
 			checkReport(collect(t, n, true), true)
@@ -98,11 +100,11 @@ func TestGCRemovesOnlyUnreferencedBlobs(t *testing.T) {
 		if got := testfarm.HostedOf(t, f.Nodes[0]).Blobs; got != before {
 			t.Errorf("blob count after dry run = %d; want %d (unchanged)", got, before)
 		}
-		h.Want(http.StatusOK, http.MethodHead, "/blobs/"+gone.Layers[0].Digest.String(), nil)
+		h.Want(http.StatusOK, http.MethodHead, "/blobs/"+abandoned.Digest.String(), nil)
 
 		checkReport(collect(t, f.Nodes[2], false), false)
 		for _, n := range f.Nodes {
-			f.Eventually("the node to remove 3 blobs", func() bool { return testfarm.HostedOf(t, n).Blobs == before-3 })
+			f.Eventually("the node to remove 4 blobs", func() bool { return testfarm.HostedOf(t, n).Blobs == before-4 })
 			for _, d := range repoLinks {
 				h.At(n).Want(http.StatusNotFound, http.MethodGet, "/blobs/"+d, nil)
 			}
