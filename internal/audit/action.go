@@ -13,6 +13,10 @@ const (
 	Delete Action = "delete" // by a registry client
 	Remove Action = "remove" // by p2pctl image rm
 	Expire Action = "expire" // by a retention rule
+
+	Undelete Action = "undelete" // by p2pctl image restore
+	Erase    Action = "erase"
+	Displace Action = "displace" // a server gave up a deleted image to make room
 )
 
 // Changes to deployments.
@@ -43,6 +47,7 @@ const (
 	FinishRotation Action = "token-finish"
 	RevokeNode     Action = "node-revoke"
 	RemoveNode     Action = "node-remove"
+	ForgetNode     Action = "node-forget" // the host left, or was absent for too long
 	Backup         Action = "backup"
 	Restore        Action = "restore"
 )
@@ -71,9 +76,9 @@ func Classes() []Class { return []Class{pushes, expiries, deployments, deletions
 // Class returns the class of a. Actions that only operators can perform need not be listed.
 func (a Action) Class() Class {
 	switch a {
-	case Push, Import, Retag:
+	case Push, Import, Retag, ForgetNode: // agents can cause the last by joining and leaving
 		return pushes
-	case Expire:
+	case Expire, Displace:
 		return expiries
 	case Warm, Rollback, Pin, Unpin, Keep, Unkeep:
 		return deployments

@@ -6,6 +6,7 @@ import (
 	"maps"
 	"slices"
 
+	"github.com/pullonce/pullonce/internal/audit"
 	"github.com/pullonce/pullonce/internal/catalog"
 	"github.com/pullonce/pullonce/internal/catalog/state"
 	"github.com/pullonce/pullonce/internal/imageapi"
@@ -110,7 +111,7 @@ func (r *Registry) Erase(ctx context.Context, image oci.Image) (parts []oci.Dige
 				actions = append(actions, forget(tag.stored)...)
 			}
 		}
-		return append(r.undoably(v, rm), actions...), nil
+		return withEvent(append(r.undoably(v, rm), actions...), audit.New(ctx, audit.Erase, image)), nil
 	})
 	return parts, err
 }
@@ -139,6 +140,12 @@ func (r *Registry) EraseDeleted(ctx context.Context) error {
 		for _, d := range readDeletions(v, state.DeletedKeys) {
 			actions = append(actions, d.free()...)
 		}
-		return append(actions, forget(slices.Collect(v.Settings(deletedTagKeys, ""))...)...), nil
+		actions = append(actions, forget(slices.Collect(v.Settings(deletedTagKeys, ""))...)...)
+
+		e := audit.New(ctx, audit.Erase).Because("all deleted images")
+		for _, d := range r.deleted(v) {
+			e.Images = append(e.Images, d.Name)
+		}
+		return withEvent(actions, e), nil
 	})
 }

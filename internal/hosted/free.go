@@ -11,6 +11,7 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
+	"github.com/pullonce/pullonce/internal/audit"
 	"github.com/pullonce/pullonce/internal/catalog"
 	"github.com/pullonce/pullonce/internal/catalog/state"
 	"github.com/pullonce/pullonce/internal/hosted/replicas"
@@ -120,7 +121,12 @@ func (r *Registry) makeRoom(ctx context.Context, missing func() int64) error {
 
 		var actions []catalog.Action
 		for _, d := range deletions {
-			actions = append(actions, d.free()...)
+			marks := d.free()
+			if r.cfg.canUndo(v, d) {
+				name := oci.Image{Repository: nameOf(r.repository(d.repository)), Digest: d.digest}
+				marks = withEvent(marks, r.newEvent(ctx, audit.Displace, name).Because("the server needed the space"))
+			}
+			actions = append(actions, marks...)
 		}
 		if err := r.applyAll(ctx, actions); err != nil {
 			return err

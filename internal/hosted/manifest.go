@@ -6,6 +6,7 @@ import (
 	"maps"
 	"slices"
 
+	"github.com/pullonce/pullonce/internal/audit"
 	"github.com/pullonce/pullonce/internal/blobstore"
 	"github.com/pullonce/pullonce/internal/catalog"
 	"github.com/pullonce/pullonce/internal/oci"
@@ -18,7 +19,8 @@ type PushedManifest struct {
 	Raw         []byte // exactly as received
 	Manifest    oci.Manifest
 	Annotations map[string]string
-	Tags        []string // tags to set; may be empty
+	Tags        []string     // tags to set; may be empty
+	RecordAs    audit.Action // the action of the event to record; empty for none
 }
 
 // A Referrer is an entry in a referrers list. It describes a manifest, such as a signature, that has a subject.
@@ -71,13 +73,14 @@ func (r *Registry) PutManifest(ctx context.Context, repo oci.Repository, m Pushe
 	}
 
 	put := putAction(repo, m)
+	action := r.recordedPut(ctx, put, m.RecordAs)
 	isSafe := func() bool { return r.tagsUnchanged(ctx, put, before) }
-	_, err = r.applyWithRetry(ctx, put, isSafe)
+	_, err = r.applyWithRetry(ctx, action, isSafe)
 	for range maxRetries {
 		if missing, ok := errors.AsType[*catalog.MissingError](err); !ok || !r.relink(ctx, repo, missing.Blobs) {
 			break
 		}
-		_, err = r.applyWithRetry(ctx, put, isSafe)
+		_, err = r.applyWithRetry(ctx, action, isSafe)
 	}
 	if err != nil {
 		return err

@@ -9,6 +9,7 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
+	"github.com/pullonce/pullonce/internal/audit"
 	"github.com/pullonce/pullonce/internal/catalog"
 	"github.com/pullonce/pullonce/internal/catalog/state"
 	"github.com/pullonce/pullonce/internal/imageapi"
@@ -22,13 +23,15 @@ func (r *Registry) Deleted(ctx context.Context) ([]imageapi.Deletion, error) {
 	if err != nil {
 		return nil, err
 	}
+	return r.deleted(v), nil
+}
 
-	var all []imageapi.Deletion
+func (r *Registry) deleted(v catalog.View) (all []imageapi.Deletion) {
 	for _, t := range r.trashes(v) {
 		all = append(all, r.list(t)...)
 	}
 	slices.SortStableFunc(all, func(a, b imageapi.Deletion) int { return b.Time.Compare(a.Time) })
-	return all, nil
+	return all
 }
 
 func (r *Registry) list(t *trash) (list []imageapi.Deletion) {
@@ -133,7 +136,7 @@ func (r *Registry) Restore(ctx context.Context, image oci.Image) (restored, skip
 					imageapi.ErrRefused, image)
 			}
 		}
-		return append(plan.actions, plan.cleanup...), nil
+		return withEvent(append(plan.actions, plan.cleanup...), audit.New(ctx, audit.Undelete, plan.restored...)), nil
 	})
 	if err != nil {
 		return nil, nil, err

@@ -13,6 +13,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/pullonce/pullonce/internal/audit"
 	"github.com/pullonce/pullonce/internal/auth"
 	"github.com/pullonce/pullonce/internal/catalog"
 	"github.com/pullonce/pullonce/internal/catalog/state"
@@ -110,7 +111,7 @@ func (r *Registry) Retain(ctx context.Context, dryRun bool) (out imageapi.Retent
 				s = r.selectKept(v, name, now, everPushed)
 				rm := s.removal()
 				rm.doubt = func(tag string) *imageapi.Doubt { return r.cfg.doubt(name, tag, unused) }
-				return append(r.undoably(v, rm), s.firstPulls()...), nil
+				return append(r.withExpiries(ctx, v, s, r.undoably(v, rm)), s.firstPulls()...), nil
 			})
 			if err != nil {
 				return out, err
@@ -127,6 +128,7 @@ func (r *Registry) Retain(ctx context.Context, dryRun bool) (out imageapi.Retent
 }
 
 func (r *Registry) retainOnSchedule(ctx context.Context) {
+	ctx = audit.WithActor(ctx, audit.Actor{Host: r.cfg.Name})
 	if done, err := r.Retain(ctx, false); err != nil {
 		r.log.Warn("cannot finish applying the retention rules", slog.Any("error", err))
 	} else if done.Tags+done.Manifests > 0 {

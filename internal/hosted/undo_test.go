@@ -9,6 +9,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/pullonce/pullonce/internal/audit"
 	"github.com/pullonce/pullonce/internal/auth"
 	"github.com/pullonce/pullonce/internal/catalog"
 	"github.com/pullonce/pullonce/internal/catalog/state"
@@ -368,4 +369,24 @@ func TestDoubtsReportSuspiciousRules(t *testing.T) {
 			})
 		})
 	}
+}
+
+func TestRestoreAndEraseAreRecorded(t *testing.T) {
+	withRepository(t, func(p *repository) {
+		ctx := audit.WithActor(p.t.Context(), audit.Actor{LocalUser: "alice"})
+		p.push("v1", "v1")
+		p.discard(tagged("v1"))
+		_, _, err := p.r.Restore(ctx, tagged("v1"))
+		p.must(err)
+		p.discard(tagged("v1"))
+		_, err = p.r.Erase(ctx, p.image("v1"))
+		p.must(err)
+
+		for _, action := range []audit.Action{audit.Undelete, audit.Erase} {
+			events := p.f.Local().Events(audit.Filter{Actions: []audit.Action{action}})
+			if len(events) != 1 || events[0].Actor.LocalUser != "alice" || events[0].Images[0] != p.image("v1") {
+				p.t.Errorf("%s events = %+v; want one by alice for v1", action, events)
+			}
+		}
+	})
 }

@@ -262,6 +262,9 @@ func (o *Operator) commit(ctx context.Context, q change) (removed []oci.Image, _
 }
 
 func (o *Operator) send(ctx context.Context, q change) (*rolloutpb.ChangeReply, error) {
+	if q.Event.ID == "" {
+		q.Event = newEvent(ctx, q.Kind)
+	}
 	q.Node = o.deps.Members.Self().ID
 	return invokeLeader(ctx, o.client, callChange, q.encode())
 }

@@ -164,7 +164,11 @@ func (l *leader) changeDeleted(ctx context.Context, q change) (*rolloutpb.Change
 func (l *leader) erase(ctx context.Context, image oci.Image) (*rolloutpb.ChangeReply_Deleted, error) {
 	image, isLive, err := l.deps.Hosted.Identify(ctx, image)
 	if err == nil && isLive {
-		_, err = l.remove(ctx, image, nil, !l.deps.Hosted.Hosts(image.Repository))
+		removal := change{Kind: changeRemoveImport, Images: []oci.Image{image}}
+		if l.deps.Hosted.Hosts(image.Repository) {
+			removal.Kind = changeRemove
+		}
+		_, err = l.remove(ctx, removal)
 	}
 	if err != nil {
 		return nil, err
