@@ -26,7 +26,8 @@
 // There are three exceptions, which the code marks with their letters:
 //
 //   - A: Deleting a tag, for example by removing its current image, ends the protection of its rollback target.
-//   - B: A refused multi-platform push leaves untagged manifests, which count towards keep_digests.
+//   - B: A refused multi-platform push, or a client's deletion of an index, leaves untagged manifests, which count
+//     towards keep_digests.
 //   - C: A restore may pin an imported tag again, at the same digest.
 //
 // # Stories

@@ -24,6 +24,8 @@ type memory struct {
 	versions map[string][]string // the images that each tag was set to, newest last
 
 	gone     map[string]bool   // images that were deleted, and have not come back
+	lost     map[string]bool   // blocked images, which a restore loses
+	orphans  map[string]bool   // the platforms of an index that a client has deleted
 	undone   map[string]bool   // images that were restored by an undo
 	lostTags map[string]string // a tag that each image had when it was last deleted
 }
@@ -230,7 +232,7 @@ func (w *world) checkUntagged(before, after view) {
 		return !before.stored[image] || before.blocked[image]
 	})
 	for _, image := range newest(counted, keepDigests) {
-		if !after.stored[image] {
+		if !after.stored[image] && !w.orphans[image] {
 			w.errorf("property 5: %s was deleted, but is among the newest %d of the untagged images %s",
 				image, keepDigests, counted)
 		}

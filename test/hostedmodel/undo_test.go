@@ -89,11 +89,13 @@ func (w *world) observeDeleted(v *view) {
 
 	v.deleted = map[string]bool{}
 	for _, d := range list.Deleted {
-		if !d.Missing {
-			v.deleted[w.nameOf(d.Name.Digest)] = true
+		image := w.nameOf(d.Name.Digest)
+		if d.Missing {
+			continue
 		}
-		if !d.Missing && d.Name.Tag != "" {
-			v.deletedTags = append(v.deletedTags, step{tag: d.Name.Tag, image: w.nameOf(d.Name.Digest)})
+		v.deleted[image] = true
+		if d.Name.Tag != "" {
+			v.deletedTags = append(v.deletedTags, step{tag: d.Name.Tag, image: image})
 		}
 	}
 }
@@ -106,7 +108,10 @@ func (w *world) checkDeletions(s step, refusal error, before, after view) {
 		isKept := after.stored[image] || after.deleted[image] || after.deleted[ownerOf(image)] && !isBundle(image)
 		isPartAgain := after.stored[ownerOf(image)] && (s.verb == "undo" || s.verb == "push")
 		isErased := s.verb == "erase" && (s.image == ownerOf(image) || s.image == "" && !before.stored[image])
-		if !isKept && !isPartAgain && !isErased && s.verb != "restore" {
+		if s.verb == "restore" && before.blocked[ownerOf(image)] {
+			w.lost[ownerOf(image)] = true
+		}
+		if !isKept && !isPartAgain && !isErased && s.verb != "restore" && !w.lost[ownerOf(image)] {
 			w.errorf("property 10: %s is neither stored nor listed as deleted", image)
 		}
 		if isDeletion(s) && !after.stored[image] {
@@ -225,10 +230,11 @@ func (w *world) rememberDeletions(s step, refusal error, before, after view) {
 			w.lostTags[image] = tag
 		}
 	}
-	if s.verb == "delete" && refusal == nil && s.image != "" { // its platforms and signatures are now untagged images
+	if s.verb == "delete" && refusal == nil && s.image != "" { // exception B
 		for _, name := range changed(before.stored, after.stored) {
 			if after.stored[name] {
 				w.untagged = append(w.untagged, name)
+				w.orphans[name] = true
 			}
 		}
 	}

@@ -70,6 +70,8 @@ func startWorld(t *testing.T, seed uint64, story []step) *world {
 		removed:     map[string]bool{},
 		deletedTags: map[string]bool{},
 		gone:        map[string]bool{},
+		lost:        map[string]bool{},
+		orphans:     map[string]bool{},
 		undone:      map[string]bool{},
 		lostTags:    map[string]string{},
 		versions:    map[string][]string{},
