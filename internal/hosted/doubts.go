@@ -1,6 +1,8 @@
 package hosted
 
 import (
+	"bytes"
+	"encoding/json"
 	"fmt"
 	"math"
 	"path"
@@ -90,8 +92,10 @@ func differsByAtMost(a, b string, edits int) bool {
 // replica. Each reason occurs once.
 func (r *Registry) Doubts() (doubts []imageapi.Doubt) {
 	v := r.catalog.Local()
-	for _, tag := range readDeletedTags(v, deletedTagKeys) {
-		if tag.Doubt == nil || r.cfg.hasExpired(tag.Time) {
+	for s := range v.Settings(deletedTagKeys, "") {
+		var tag deletedTag
+		mayHaveDoubt := bytes.Contains(s.Value, []byte(`"doubt"`)) // every status request runs this loop
+		if !mayHaveDoubt || json.Unmarshal(s.Value, &tag) != nil || tag.Doubt == nil || r.cfg.hasExpired(tag.Time) {
 			continue
 		}
 
@@ -107,7 +111,9 @@ func (r *Registry) Doubts() (doubts []imageapi.Doubt) {
 			doubts = append(doubts, *tag.Doubt)
 		}
 		doubts[i].Tags++
-		doubts[i].Until = tag.Time.Add(r.cfg.UndoPeriod) // the oldest tag comes last
+		if until := tag.Time.Add(r.cfg.UndoPeriod); doubts[i].Until.IsZero() || until.Before(doubts[i].Until) {
+			doubts[i].Until = until
+		}
 	}
 	return doubts
 }

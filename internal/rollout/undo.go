@@ -2,9 +2,13 @@ package rollout
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"slices"
 	"time"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
 
 	"github.com/pullonce/pullonce/internal/catalog"
 	"github.com/pullonce/pullonce/internal/imageapi"
@@ -111,6 +115,9 @@ func (o *Operator) removeFreed(ctx context.Context) (imageapi.Result, error) {
 	out := imageapi.Result{Erasure: &imageapi.Erasure{}}
 	for _, s := range servers {
 		out.Erasure.Bytes += s.Bytes
+		if status.Code(s.Err) == codes.Unimplemented {
+			s.Err = errors.New("the server runs an earlier release")
+		}
 		if s.Err != nil {
 			out.Failed = append(out.Failed, imageapi.Host{ID: s.Node, Error: errorText(s.Err)})
 		}
