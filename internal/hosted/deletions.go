@@ -180,7 +180,9 @@ type deletedTag struct {
 	stored catalog.Setting
 }
 
-func (t deletedTag) tag() catalog.Tag { return catalog.Tag{Name: t.Name, Digest: t.Digest, Index: t.Index} }
+func (t deletedTag) tag() catalog.Tag {
+	return catalog.Tag{Name: t.Name, Digest: t.Digest, Index: t.Index}
+}
 
 func (t deletedTag) store() catalog.SetSetting {
 	raw, _ := json.Marshal(t) //nolint:errchkjson // it has only texts, numbers and valid times

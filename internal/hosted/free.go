@@ -34,7 +34,8 @@ func (r *Registry) RemoveFreed(ctx context.Context) ([]replicas.Collected, error
 	}
 
 	freed := slices.DeleteFunc(readDeletions(v, state.DeletedKeys), func(d *deletion) bool { return !d.Freed })
-	return r.replicas.RemoveEverywhere(ctx, slices.DeleteFunc(slices.Collect(maps.Keys(sizes(freed...))), v.Retains)), nil
+	blobs := slices.Collect(maps.Keys(sizes(freed...)))
+	return r.replicas.RemoveEverywhere(ctx, slices.DeleteFunc(blobs, v.Retains)), nil
 }
 
 // KeptBytes returns the size of one copy of the data that is stored only so that deletions can be undone, according to
@@ -174,7 +175,8 @@ func (r *Registry) chooseOldest(
 
 	// A deletion whose blobs are on other servers, or belong to other images, would free nothing.
 	for _, group := range groups {
-		if slices.ContainsFunc(slices.Collect(maps.Keys(sizes(group...))), func(d oci.Digest) bool { return isRemoved[d] }) {
+		stored := slices.Collect(maps.Keys(sizes(group...)))
+		if slices.ContainsFunc(stored, func(d oci.Digest) bool { return isRemoved[d] }) {
 			chosen = append(chosen, group...)
 		}
 	}

@@ -475,8 +475,8 @@ func (s *selection) keepParts() {
 	}
 }
 
-// keepRestored retains the tags and manifests that were restored within Config.UndoPeriod, so that the operator has time
-// to correct the rules. It runs last, so that a dry run gives this reason only if the rules would remove the image.
+// keepRestored retains the tags and manifests that were restored within Config.UndoPeriod, so that the operator can
+// correct the rules. It runs last, so that a dry run gives this reason only if the rules would remove the image.
 func (s *selection) keepRestored() {
 	reason := func(key string) string {
 		until := s.restored[key].Add(s.cfg.UndoPeriod)

@@ -181,7 +181,8 @@ func (r *Registry) unlink(v catalog.View, rm removal) (actions []catalog.Action)
 		skipped[d] = true
 		r.noteUnlinked(rm.repo, d)
 		actions = append(actions, catalog.RemoveRepoLink{Repository: rm.repo.Path, Digest: d, IfUnused: true})
-		if old := readDeletions(v, deletionKeys(rm.repo.Path, d)); len(old) > 0 && old[0].Manifest == nil && !removed[d] {
+		old := readDeletions(v, deletionKeys(rm.repo.Path, d))
+		if len(old) > 0 && old[0].Manifest == nil && !removed[d] {
 			actions = append(actions, forget(old[0].stored...)...) // the blob has come back since a client deleted it
 		}
 	}

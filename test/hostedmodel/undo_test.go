@@ -31,7 +31,8 @@ func (a *author) addDeletions() {
 			first.verb = "delete"
 		}
 		steps := []step{first}
-		for _, s := range []step{{verb: "damage", image: image}, {verb: "prune"}, {verb: "readerrors"}, {verb: "erase"}} {
+		meanwhile := []step{{verb: "damage", image: image}, {verb: "prune"}, {verb: "readerrors"}, {verb: "erase"}}
+		for _, s := range meanwhile {
 			if a.oneIn(6) {
 				steps = append(steps, s)
 			}
@@ -100,7 +101,9 @@ func (w *world) observeDeleted(v *view) {
 	}
 }
 
-func isDeletion(s step) bool { return slices.Contains([]string{"rm", "delete", "prune", "erase"}, s.verb) }
+func isDeletion(s step) bool {
+	return slices.Contains([]string{"rm", "delete", "prune", "erase"}, s.verb)
+}
 
 // checkDeletions checks properties 10 to 13.
 func (w *world) checkDeletions(s step, refusal error, before, after view) {
@@ -184,7 +187,8 @@ func (w *world) checkUndo(s step, refusal error, before, after view) {
 	}
 	for _, deleted := range before.deletedTags {
 		isFree := before.tags[deleted.tag] == ""
-		if deleted.image == s.image && isFree && w.lostTags[s.image] == deleted.tag && after.tags[deleted.tag] != s.image {
+		leftWithImage := deleted.image == s.image && w.lostTags[s.image] == deleted.tag
+		if isFree && leftWithImage && after.tags[deleted.tag] != s.image {
 			w.errorf("property 12: %s was restored without its tag %s", s.image, deleted.tag)
 		}
 	}

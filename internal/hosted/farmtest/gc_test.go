@@ -68,8 +68,8 @@ func TestGCRemovesOnlyUnreferencedBlobs(t *testing.T) {
 		}
 
 		h.Want(http.StatusAccepted, http.MethodDelete, "/manifests/"+gone.Digest.String(), nil)
-		// The deleted manifest, its config and its first layer are now unreferenced, like the blob of an abandoned push.
-		// Another repository still uses the second layer.
+		// The deleted manifest, its config and its first layer are now unreferenced, like the blob of an abandoned
+		// push. Another repository still uses the second layer.
 		abandoned := h.Blob([]byte("abandoned"))
 		repoLinks := []string{abandoned.Digest.String()}
 		wantBytes := 3 * (gone.Config.Size + gone.Layers[0].Size + int64(len(gone.Raw)) + abandoned.Size)

@@ -60,7 +60,8 @@ func wantUnreadable(t *testing.T, repo string, i *images.Image, nodes ...*testfa
 			for _, method := range []string{http.MethodGet, http.MethodHead} {
 				r := n.Request(t.Context(), method, repo+path, testfarm.AcceptAll...)
 				if r.Err != nil || r.Status < http.StatusBadRequest {
-					t.Errorf("%s %s%s on %s = %d, %v; want an error status", method, repo, path, n.Name(), r.Status, r.Err)
+					t.Errorf("%s %s%s on %s = %d, %v; want an error status",
+						method, repo, path, n.Name(), r.Status, r.Err)
 				}
 			}
 		}
@@ -273,7 +274,7 @@ func TestEraseRemovesAllCopies(t *testing.T) {
 			t.Errorf("deleted images = %q; want old", got)
 		}
 		absent.Start()
-		f.Eventually("the returning agent to remove the layer", func() bool { return !hasFile(absent, layerOf(secret)) })
+		f.Eventually("the agent to remove the layer", func() bool { return !hasFile(absent, layerOf(secret)) })
 
 		r := runCommand(t, f, imageapi.EraseDeleted)
 		if got := deletedTags(t, f); got != "" || r.Erasure.Bytes < 3*5000 || hasFile(f.Nodes[2], layerOf(old)) {

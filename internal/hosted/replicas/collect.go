@@ -70,9 +70,8 @@ func (r *Replicator) collectOn(ctx context.Context, s *server, dryRun bool, unli
 	}
 
 	q := &replicaspb.CollectRequest{DryRun: dryRun, Unlinked: oci.Strings(unlinked[:min(len(unlinked), maxAssumed)])}
-	return r.collectRemotely(ctx, s, collectTimeout, func(ctx context.Context, c call) (*replicaspb.CollectReply, error) {
-		return c.Collect(ctx, q)
-	})
+	collect := func(ctx context.Context, c call) (*replicaspb.CollectReply, error) { return c.Collect(ctx, q) }
+	return r.collectRemotely(ctx, s, collectTimeout, collect)
 }
 
 func (r *Replicator) collectRemotely(
