@@ -116,6 +116,7 @@ func (o adminBackend) baseStatus() adminapi.NodeStatus {
 	}
 	s.Engine = n.rollout.EngineStatus()
 	s.ImagesWithoutSpace = n.rollout.ImagesWithoutSpace()
+	s.RetentionDoubts = n.hosted.Doubts()
 	n.addSurvey(&s)
 
 	s.NoUDP = n.gossip.ReceivesNoUDP()
@@ -146,7 +147,6 @@ func (o adminBackend) hostedStatus() *adminapi.Hosted {
 
 	return &adminapi.Hosted{
 		NoSpace:              n.server && usage.FreeBytes >= 0 && missing > 0 && missing > n.hosted.FreeableBytes(),
-		Doubts:               n.hosted.Doubts(),
 		Prefix:               n.cfg.Hosted.Prefix,
 		Copies:               n.cfg.Replicas.Copies,
 		Blobs:                s.Hosted,

@@ -297,7 +297,11 @@ func (s *Store) write(l *piece.List, data []byte, o Origin) error {
 	defer release()
 
 	temp, err := s.dir.WriteTemp(partialDir, data)
-	if err != nil && (s.space.ReclaimIfFull(err, l.Digest()) || o.Hosted && s.space.FreeHostedIfFull(err, l.Size())) {
+	retry := s.space.ReclaimIfFull(err, l.Digest())
+	if !retry && o.Hosted {
+		retry = s.space.FreeHostedIfFull(err, l.Size())
+	}
+	if retry {
 		temp, err = s.dir.WriteTemp(partialDir, data)
 	}
 	if err != nil {

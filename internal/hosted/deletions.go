@@ -242,7 +242,8 @@ func (r *Registry) trashOf(v catalog.View, repository string) *trash {
 
 	for _, tag := range readDeletedTags(v, deletedTagKeys+repository+"@") {
 		_, isReused := v.Tag(repository, tag.Name)
-		hasEffect := t.deletions[tag.Digest] != nil || t.isLive(tag.Digest) && !isReused
+		canReturnAlone := t.isLive(tag.Digest) && !isReused
+		hasEffect := t.deletions[tag.Digest] != nil || canReturnAlone
 		if hasEffect && !r.cfg.hasExpired(tag.Time) {
 			t.tags = append(t.tags, tag)
 		}

@@ -84,8 +84,11 @@ func differsByAtMost(a, b string, edits int) bool {
 	}
 
 	isSwap := len(a) > 1 && len(b) > 1 && a[0] == b[1] && a[1] == b[0]
-	return isSwap && differsByAtMost(a[2:], b[2:], edits-1) || differsByAtMost(a[1:], b[1:], edits-1) ||
-		differsByAtMost(a[1:], b, edits-1) || differsByAtMost(a, b[1:], edits-1)
+	if isSwap && differsByAtMost(a[2:], b[2:], edits-1) {
+		return true
+	}
+	return differsByAtMost(a[1:], b[1:], edits-1) || differsByAtMost(a[1:], b, edits-1) ||
+		differsByAtMost(a, b[1:], edits-1)
 }
 
 // Doubts returns the reasons to doubt retention's removals that can still be undone, according to this server's catalog
@@ -99,9 +102,12 @@ func (r *Registry) Doubts() (doubts []imageapi.Doubt) {
 			continue
 		}
 
-		_, isLive := v.Manifest(tag.Repository, tag.Digest)
-		_, isReused := v.Tag(tag.Repository, tag.Name)
-		if isLive && isReused || !isLive && (!v.Keeps(tag.Digest) || r.replicas.IsLost(tag.Digest)) {
+		canRestore := v.Keeps(tag.Digest) && !r.replicas.IsLost(tag.Digest)
+		if _, isLive := v.Manifest(tag.Repository, tag.Digest); isLive {
+			_, isReused := v.Tag(tag.Repository, tag.Name)
+			canRestore = !isReused
+		}
+		if !canRestore {
 			continue
 		}
 

@@ -199,7 +199,8 @@ func oldRecords(v catalog.View) []catalog.Action {
 		repository, _, _ := strings.Cut(strings.TrimPrefix(p.key, pushKeys), "@")
 		same := fmt.Sprint(repository, p.Digest, p.Tags)
 		_, exists := v.Manifest(repository, p.Digest)
-		isObsolete := seen[same] || !exists && !v.Keeps(p.Digest)
+		isGone := !exists && !v.Keeps(p.Digest)
+		isObsolete := seen[same] || isGone
 		if isObsolete && time.Since(p.Time) > historyTTL {
 			actions = append(actions, catalog.SetSetting{Key: p.key})
 		}

@@ -204,9 +204,10 @@ func (r *Registry) planRestore(v catalog.View, image oci.Image) (*restoration, e
 	}
 
 	for _, tag := range t.tags {
-		isNamed := tag.Name == image.Tag || image.Tag == "" && root == nil
+		wantsAllTags := image.Tag == "" && root == nil
 		leftWithImage := root != nil && !tag.Time.Before(p.since)
-		if tag.Digest != d || !isNamed && !leftWithImage {
+		isWanted := tag.Name == image.Tag || wantsAllTags || leftWithImage
+		if tag.Digest != d || !isWanted {
 			continue
 		}
 
@@ -234,7 +235,7 @@ func (p *restoration) check(d oci.Digest, seen map[oci.Digest]bool) error {
 	seen[d] = true
 
 	if p.blocked[d] {
-		return fmt.Errorf("%s is blocked: run p2pctl image unblock first", d)
+		return fmt.Errorf("%s is blocked: run p2pctl image unblock %[1]s first", d)
 	}
 	if !p.isLive(d) && p.deletions[d] == nil {
 		return fmt.Errorf("its platform %s is no longer kept", d)

@@ -108,7 +108,8 @@ func (r *Registry) record(v catalog.View, rm removal) (actions []catalog.Action)
 	}
 
 	for _, t := range g.tags {
-		if rm.isFinal || !removed[oci.Image{Tag: t.Name}] && !removed[oci.Image{Digest: t.Digest}] {
+		disappears := removed[oci.Image{Tag: t.Name}] || removed[oci.Image{Digest: t.Digest}]
+		if rm.isFinal || !disappears {
 			continue
 		}
 

@@ -66,6 +66,8 @@ type NodeStatus struct {
 	PinCount           int                          `json:"pin_count,omitempty"`
 	NextPinExpiry      imageapi.PinExpiry           `json:"next_pin_expiry,omitzero"`
 	ImagesWithoutSpace []imageapi.ImageWithoutSpace `json:"images_without_space,omitempty"`
+	// RetentionDoubts lists the reasons why retention may have removed tags by mistake. Only servers report them.
+	RetentionDoubts []imageapi.Doubt `json:"retention_doubts,omitempty"`
 
 	Catalog *NodeCatalog `json:"catalog,omitempty"` // nil when the node uses no catalog
 	Hosted  *Hosted      `json:"hosted,omitempty"`
@@ -274,8 +276,6 @@ type Hosted struct {
 	NoSpace bool `json:"no_space,omitempty"`
 	Uploads int  `json:"uploads"` // uploads in progress
 	Copies  int  `json:"copies"`  // the number of replicas that each blob should have
-	// Doubts lists the reasons why retention may have removed tags by mistake.
-	Doubts []imageapi.Doubt `json:"retention_doubts,omitempty"`
 }
 
 // NodeResponse is the response from /v1/node.

@@ -48,11 +48,11 @@ func (s *assessment) checkHosted() {
 // checkRetention reports the removals that may be mistakes. All servers report them, so it uses only one server's list.
 func (s *assessment) checkRetention() {
 	for n := range s.statuses() {
-		if !n.Server || n.Hosted == nil || len(n.Hosted.Doubts) == 0 {
+		if !n.Server || len(n.RetentionDoubts) == 0 {
 			continue
 		}
 
-		for _, d := range n.Hosted.Doubts {
+		for _, d := range n.RetentionDoubts {
 			report := s.notify
 			if d.Likely {
 				report = s.warn

@@ -265,7 +265,10 @@ func (s *Space) ReserveHosted(need int64) (release func(), err error) {
 // reserves and deletes nothing.
 func (s *Space) CheckHosted(need int64) error {
 	missing := s.missingHosted(need)
-	if missing == 0 || s.cfg.FreeableHosted != nil && s.cfg.FreeableHosted() >= missing {
+	if missing == 0 {
+		return nil
+	}
+	if s.cfg.FreeableHosted != nil && s.cfg.FreeableHosted() >= missing {
 		return nil
 	}
 	if err := s.checkHostedLimit(need); err != nil {

@@ -64,6 +64,8 @@ type content struct {
 func (c content) Index() uint64                 { return c.index }
 func (c content) Digests() iter.Seq[oci.Digest] { return slices.Values(c.digests) }
 func (c content) Holds(d oci.Digest) bool       { return slices.Contains(c.digests, d) }
+func (c content) Retains(d oci.Digest) bool     { return c.Holds(d) }
+func (content) Kept() iter.Seq[oci.Digest]      { return slices.Values([]oci.Digest{}) }
 
 func (content) Parts(_ string, d oci.Digest) []oci.Digest { return []oci.Digest{d} }
 
