@@ -310,6 +310,8 @@ components:
           type: integer
         bytes:
           type: integer
+        deleted_bytes:
+          type: integer
         dry_run:
           type: boolean
         links:
@@ -334,6 +336,7 @@ components:
       - nodes
       - blobs
       - bytes
+      - deleted_bytes
       type: object
     Health:
       properties:
@@ -404,10 +407,16 @@ components:
           items:
             $ref: '#/components/schemas/imageapi.Block'
           type: array
+        deleted:
+          items:
+            $ref: '#/components/schemas/imageapi.Deletion'
+          type: array
         engines:
           items:
             $ref: '#/components/schemas/imageapi.Engine'
           type: array
+        erasure:
+          $ref: '#/components/schemas/imageapi.Erasure'
         failed:
           items:
             $ref: '#/components/schemas/imageapi.Host'
@@ -442,6 +451,9 @@ components:
           items:
             $ref: '#/components/schemas/imageapi.Replacement'
           type: array
+        restorable_until:
+          format: date-time
+          type: string
         rolled_back:
           items:
             type: string
@@ -452,6 +464,10 @@ components:
           type: array
         schema_version:
           type: integer
+        skipped:
+          items:
+            type: string
+          type: array
         started:
           type: boolean
         truncated:
@@ -761,6 +777,10 @@ components:
           type: integer
         proxy_problem:
           type: string
+        retention_doubts:
+          items:
+            $ref: '#/components/schemas/imageapi.Doubt'
+          type: array
         ring:
           $ref: '#/components/schemas/Ring'
         ring_disagreements:
@@ -897,6 +917,10 @@ components:
           type: integer
         proxy_problem:
           type: string
+        retention_doubts:
+          items:
+            $ref: '#/components/schemas/imageapi.Doubt'
+          type: array
         ring:
           $ref: '#/components/schemas/Ring'
         ring_disagreements:
@@ -1593,6 +1617,43 @@ components:
       - remove
       - reason
       type: object
+    imageapi.Deletion:
+      properties:
+        bytes:
+          type: integer
+        cause:
+          type: string
+        missing:
+          type: boolean
+        name:
+          type: string
+        time:
+          format: date-time
+          type: string
+        until:
+          format: date-time
+          type: string
+      required:
+      - name
+      - cause
+      - time
+      - until
+      - bytes
+      type: object
+    imageapi.Doubt:
+      properties:
+        likely:
+          type: boolean
+        reason:
+          type: string
+        tags:
+          type: integer
+        until:
+          format: date-time
+          type: string
+      required:
+      - reason
+      type: object
     imageapi.Engine:
       properties:
         error:
@@ -1646,6 +1707,17 @@ components:
           additionalProperties:
             type: boolean
           type: object
+      type: object
+    imageapi.Erasure:
+      properties:
+        bytes:
+          type: integer
+        shared:
+          items:
+            type: string
+          type: array
+      required:
+      - bytes
       type: object
     imageapi.Export:
       properties:

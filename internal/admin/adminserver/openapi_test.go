@@ -112,6 +112,10 @@ var operations = []struct {
 	{"POST /v1/images/block", "Block an image on all nodes", imageapi.Request{}, adminapi.ImageResult{}},
 	{"POST /v1/images/unblock", "Unblock an image", imageapi.Request{}, adminapi.ImageResult{}},
 	{"POST /v1/images/remove", "Remove an image", imageapi.Request{}, adminapi.ImageResult{}},
+	{"POST /v1/images/list-deleted", "List the deleted images", imageapi.Request{}, adminapi.ImageResult{}},
+	{"POST /v1/images/restore", "Restore deleted images", imageapi.Request{}, adminapi.ImageResult{}},
+	{"POST /v1/images/erase", "Permanently delete an image", imageapi.Request{}, adminapi.ImageResult{}},
+	{"POST /v1/images/erase-deleted", "Make all deletions permanent", imageapi.Request{}, adminapi.ImageResult{}},
 }
 
 type object = map[string]any

@@ -59,7 +59,7 @@ var (
 		"Transfer/Register", "Transfer/Exchange", "Transfer/Piece", "Transfer/Range", "Transfer/Scatter",
 		"Transfer/Probe",
 		"Transfer/TakeOver", "Rollout/Check", "Rollout/Progress", "Rollout/Sync", "Rollout/RemoveCached",
-		"Rollout/ListStored", "Rollout/Watch",
+		"Rollout/Unlink", "Rollout/ListStored", "Rollout/Watch",
 	}
 )
 

@@ -29,6 +29,7 @@ func cleanupFarm(t *testing.T) *testfarm.Farm {
 		c.Hosted.Retention = []hostedpkg.Rule{{Match: all, Tags: "*", KeepTags: 2, KeepDigests: 2}}
 		c.Hosted.Grace = time.Minute
 		c.Replicas.Grace = time.Minute
+		c.Hosted.UndoPeriod = time.Minute
 	})
 }
 
@@ -323,7 +324,7 @@ func TestRollbackSkipsRemovedPin(t *testing.T) {
 		testfarm.RunImageCommand(t, f, imageapi.Remove, app.Name+":build-1", imageapi.Request{})
 		wantRollback(t, f, app, "stable", builds[0].Digest)
 
-		app.Put(builds[1], "")
+		testfarm.RunImageCommand(t, f, imageapi.Restore, app.Name+":build-1", imageapi.Request{})
 		wantRollback(t, f, app, "stable", builds[1].Digest)
 	})
 }

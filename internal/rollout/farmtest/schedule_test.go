@@ -23,6 +23,7 @@ func keepNewestTag(_ int, c *node.Config) {
 	c.Hosted.CollectInterval = collectInterval
 	c.Hosted.Grace = 5 * time.Second
 	c.Replicas.Grace = c.Hosted.Grace
+	c.Hosted.UndoPeriod = c.Hosted.Grace
 }
 
 // misspellRule is like keepNewestTag, but first adds a rule that keeps everything in team instead of team/*.
