@@ -2479,6 +2479,62 @@ paths:
       security:
       - adminToken: []
       summary: Block an image on all nodes
+  /v1/images/erase:
+    post:
+      parameters:
+      - in: header
+        name: Pullonce-Deadline
+        schema:
+          type: string
+      requestBody:
+        content:
+          application/json:
+            schema:
+              additionalProperties: false
+              properties:
+                images:
+                  items:
+                    type: string
+                  type: array
+              type: object
+      responses:
+        '200':
+          content:
+            application/json:
+              schema:
+                $ref: '#/components/schemas/ImageResult'
+          description: Success
+        default:
+          $ref: '#/components/responses/Error'
+      security:
+      - adminToken: []
+      summary: Permanently delete an image
+  /v1/images/erase-deleted:
+    post:
+      parameters:
+      - in: header
+        name: Pullonce-Deadline
+        schema:
+          type: string
+      requestBody:
+        content:
+          application/json:
+            schema:
+              additionalProperties: false
+              properties: {}
+              type: object
+      responses:
+        '200':
+          content:
+            application/json:
+              schema:
+                $ref: '#/components/schemas/ImageResult'
+          description: Success
+        default:
+          $ref: '#/components/responses/Error'
+      security:
+      - adminToken: []
+      summary: Make all deletions permanent
   /v1/images/export:
     post:
       description: Select the content with the images and platforms fields, or set
@@ -2680,6 +2736,32 @@ paths:
       security:
       - adminToken: []
       summary: List the farm's images
+  /v1/images/list-deleted:
+    post:
+      parameters:
+      - in: header
+        name: Pullonce-Deadline
+        schema:
+          type: string
+      requestBody:
+        content:
+          application/json:
+            schema:
+              additionalProperties: false
+              properties: {}
+              type: object
+      responses:
+        '200':
+          content:
+            application/json:
+              schema:
+                $ref: '#/components/schemas/ImageResult'
+          description: Success
+        default:
+          $ref: '#/components/responses/Error'
+      security:
+      - adminToken: []
+      summary: List the deleted images
   /v1/images/pin:
     post:
       parameters:
@@ -2872,6 +2954,36 @@ paths:
       security:
       - adminToken: []
       summary: Remove an image
+  /v1/images/restore:
+    post:
+      parameters:
+      - in: header
+        name: Pullonce-Deadline
+        schema:
+          type: string
+      requestBody:
+        content:
+          application/json:
+            schema:
+              additionalProperties: false
+              properties:
+                images:
+                  items:
+                    type: string
+                  type: array
+              type: object
+      responses:
+        '200':
+          content:
+            application/json:
+              schema:
+                $ref: '#/components/schemas/ImageResult'
+          description: Success
+        default:
+          $ref: '#/components/responses/Error'
+      security:
+      - adminToken: []
+      summary: Restore deleted images
   /v1/images/retag:
     post:
       parameters:
