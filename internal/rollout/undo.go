@@ -88,6 +88,13 @@ func (o *Operator) Erase(ctx context.Context, q imageapi.Request) (imageapi.Resu
 	}
 
 	for _, name := range r.names {
+		// A cache lists an import under its hidden repository, which would count as another image.
+		var links []oci.Image
+		for _, d := range r.erased {
+			links = append(links, oci.Image{Repository: o.deps.Hosted.StorageOf(name.Repository), Digest: d})
+		}
+		o.client.unlink(ctx, links)
+
 		for _, host := range o.removeCached(ctx, name, r.erased) {
 			if !slices.ContainsFunc(out.Failed, func(h imageapi.Host) bool { return h.ID == host.ID }) {
 				out.Failed = append(out.Failed, host)
@@ -204,11 +211,14 @@ func (s *Service) announceUnlinked(ctx context.Context) {
 		if sleep.For(ctx, unlinkDelay) != nil {
 			return
 		}
+		s.client.unlink(ctx, links)
+	}
+}
 
-		for batch := range slices.Chunk(links, imageapi.MaxListed) {
-			q := &rolloutpb.UnlinkRequest{Links: oci.Strings(batch)}
-			invokeAll(ctx, s.client, s.deps.Members.Members(), callUnlink, q)
-		}
+// unlink makes the reachable members forget the given links of hosted repositories.
+func (cl *client) unlink(ctx context.Context, links []oci.Image) {
+	for batch := range slices.Chunk(links, imageapi.MaxListed) {
+		invokeAll(ctx, cl, cl.deps.Members.Members(), callUnlink, &rolloutpb.UnlinkRequest{Links: oci.Strings(batch)})
 	}
 }
 

@@ -57,6 +57,7 @@ func TestChangeEncodingRoundTrip(t *testing.T) {
 		Replace:    true,
 		Ended:      []oci.Image{stable.At(v2)},
 		Parts:      []oci.Digest{v2},
+		Deleted:    stable,
 		Public:     []oci.Image{stable.At(v1)},
 		RolledBack: []oci.Image{stable.At(v2)},
 		Block: imageapi.Block{

@@ -156,6 +156,13 @@ func TestDeletedImportIsNotServedUntilRestored(t *testing.T) {
 			t.Errorf("pins after the restore = %v; want the import's pin", r.Pins)
 		}
 		testfarm.NoError(t, testfarm.PullImage(t.Context(), f.Nodes[1], repo, "1"))
+
+		runCommand(t, f, imageapi.Erase, repo+":1")
+		for _, n := range f.Nodes {
+			if hasFile(n, layerOf(image)) {
+				t.Errorf("%s still has the layer of the erased import", n.Name())
+			}
+		}
 	})
 }
 
