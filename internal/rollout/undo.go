@@ -11,6 +11,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/pullonce/pullonce/internal/catalog"
+	"github.com/pullonce/pullonce/internal/catalog/state"
 	"github.com/pullonce/pullonce/internal/imageapi"
 	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/internal/support/sleep"
@@ -177,6 +178,9 @@ func (l *leader) changeDeleted(ctx context.Context, q change) (*rolloutpb.Change
 // erase deletes image if necessary, and erases it. It adds the removal to the plan, for the hosts that are unreachable.
 func (l *leader) erase(ctx context.Context, image oci.Image) (*rolloutpb.ChangeReply_Deleted, error) {
 	image, isLive, err := l.deps.Hosted.Identify(ctx, image)
+	if err == nil {
+		err = l.checkNotKept(ctx, image)
+	}
 	if err == nil && isLive {
 		removal := change{Kind: changeRemoveImport, Images: []oci.Image{image}}
 		if l.deps.Hosted.Hosts(image.Repository) {
@@ -189,6 +193,9 @@ func (l *leader) erase(ctx context.Context, image oci.Image) (*rolloutpb.ChangeR
 	}
 
 	parts, err := l.deps.Hosted.Erase(ctx, image)
+	if err == nil { // a client's deletion leaves the warm-up jobs
+		err = l.forget(ctx, []oci.Image{image})
+	}
 	if err != nil {
 		return nil, err
 	}
@@ -201,6 +208,20 @@ func (l *leader) erase(ctx context.Context, image oci.Image) (*rolloutpb.ChangeR
 		reply.Shared = slices.Sorted(slices.Values(oci.Strings(shared)))
 		return recordRemoval(v, image, erased), nil
 	})
+}
+
+// checkNotKept returns imageapi.ErrRefused if a keep rule applies to image, because hosts would not remove its layers.
+func (l *leader) checkNotKept(ctx context.Context, image oci.Image) error {
+	v, err := l.deps.Catalog.Latest(ctx)
+	if err != nil {
+		return err
+	}
+	for _, w := range warmupJobsIn(v, state.WarmKeys) {
+		if w.Kept && w.Image.ByDigest() == image {
+			return fmt.Errorf("%w: %s is kept warm: run p2pctl unkeep IMAGE first", imageapi.ErrRefused, image)
+		}
+	}
+	return nil
 }
 
 // announceUnlinked tells the reachable members what this node has deleted as the catalog leader, until ctx is done.
