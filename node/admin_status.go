@@ -116,6 +116,7 @@ func (o adminBackend) baseStatus() adminapi.NodeStatus {
 	}
 	s.Engine = n.rollout.EngineStatus()
 	s.ImagesWithoutSpace = n.rollout.ImagesWithoutSpace()
+	s.RetentionDoubts = n.hosted.Doubts()
 	n.addSurvey(&s)
 
 	s.NoUDP = n.gossip.ReceivesNoUDP()
@@ -142,9 +143,10 @@ func (o adminBackend) hostedStatus() *adminapi.Hosted {
 	isOpen := n.allowsAnonymousWrites() && len(content.Setting(access.PermissionsKey)) == 0
 	usage := n.store.Usage()
 	freeWithoutCache := usage.FreeBytes + usage.Bytes - usage.HostedBytes
+	missing := n.cfg.Store.MinFreeHosted - freeWithoutCache
 
 	return &adminapi.Hosted{
-		NoSpace:              n.server && usage.FreeBytes >= 0 && freeWithoutCache < n.cfg.Store.MinFreeHosted,
+		NoSpace:              n.server && usage.FreeBytes >= 0 && missing > 0 && missing > n.hosted.FreeableBytes(),
 		Prefix:               n.cfg.Hosted.Prefix,
 		Copies:               n.cfg.Replicas.Copies,
 		Blobs:                s.Hosted,

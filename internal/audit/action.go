@@ -13,6 +13,10 @@ const (
 	Delete Action = "delete" // by a registry client
 	Remove Action = "remove" // by p2pctl image rm
 	Expire Action = "expire" // by a retention rule
+
+	Undelete Action = "undelete" // by p2pctl image restore
+	Erase    Action = "erase"
+	Displace Action = "displace" // a server gave up a deleted image to make room
 )
 
 // Changes to deployments.
@@ -75,7 +79,7 @@ func (a Action) Class() Class {
 	switch a {
 	case Push, Import, Retag, ForgetNode: // agents can cause the last by joining and leaving
 		return pushes
-	case Expire:
+	case Expire, Displace:
 		return expiries
 	case Warm, Rollback, Pin, Unpin, Keep, Unkeep:
 		return deployments

@@ -41,7 +41,7 @@ func (c *Catalog) Apply(ctx context.Context, creds auth.Credential, action Actio
 	lacksEvent := false // the leader predates events
 	err := c.atLeader(ctx, func(ctx context.Context, r *replica) error {
 		var err error
-		if result, err = r.applyChecked(ctx, command, c.check); err == nil {
+		if result, err = c.applyObserved(ctx, r, command); err == nil {
 			c.observeWrite(ctx, c.cfg.Node, user, action, result)
 		}
 		return err
@@ -269,7 +269,7 @@ func (s *server) Apply(ctx context.Context, p *catalogpb.ApplyRequest) (*catalog
 	}
 
 	ctx = context.WithoutCancel(ctx) // record the write in the history even if the caller cancels
-	result, err := r.applyChecked(ctx, command, c.check)
+	result, err := c.applyObserved(ctx, r, command)
 	if err != nil {
 		return &catalogpb.ApplyReply{Redirect: c.redirectOf(err)}, nil
 	}

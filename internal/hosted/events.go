@@ -167,3 +167,12 @@ func (r *Rule) describe() string {
 	}
 	return "rule {" + strings.Join(settings, ", ") + "}"
 }
+
+// withEvent makes e part of the first action, or adds an action for e if there is none.
+func withEvent(actions []catalog.Action, e audit.Event) []catalog.Action {
+	if len(actions) == 0 {
+		return []catalog.Action{catalog.PutEvent(e)}
+	}
+	actions[0] = catalog.WithEvent(actions[0], e)
+	return actions
+}

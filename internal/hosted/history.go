@@ -191,15 +191,16 @@ func (r *Registry) Pushes(v catalog.View, matches func(oci.Image) bool) (pushes 
 // or was pushed again with the same tags.
 const historyTTL = 90 * 24 * time.Hour
 
-// oldRecords returns actions that delete the push and pull records no longer needed for history or retention.
+// oldRecords returns actions that delete the records no longer needed for history or retention.
 func oldRecords(v catalog.View) []catalog.Action {
-	var actions []catalog.Action
+	actions := oldMarks(v)
 	seen := map[string]bool{}
 	for _, p := range readPushes(slices.Collect(v.Settings(pushKeys, ""))) {
 		repository, _, _ := strings.Cut(strings.TrimPrefix(p.key, pushKeys), "@")
 		same := fmt.Sprint(repository, p.Digest, p.Tags)
 		_, exists := v.Manifest(repository, p.Digest)
-		isObsolete := seen[same] || !exists
+		isGone := !exists && !v.Keeps(p.Digest)
+		isObsolete := seen[same] || isGone
 		if isObsolete && time.Since(p.Time) > historyTTL {
 			actions = append(actions, catalog.SetSetting{Key: p.key})
 		}

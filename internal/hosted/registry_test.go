@@ -2,6 +2,7 @@ package hosted_test
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -28,6 +29,9 @@ import (
 
 const self = "n1"
 
+// undoPeriod exceeds the grace period of the replicas, but is short enough to simulate.
+const undoPeriod = 80 * time.Minute
+
 var app = oci.Repository{Upstream: "farm.internal", Path: "team/app"}
 
 // A farm is a single test node with a real catalog and blob store. It can simulate a second server that is down.
@@ -39,6 +43,7 @@ type farm struct {
 	dropReply  func(write func()) // if set, intercepts the next Apply call, which then returns ErrUncertain
 	writeDelay time.Duration      // latency added to each Apply call
 	onCall     func(name string)  // if set, Servers and Unused call it first
+	failAfter  int                // if positive, the next Transact call fails after this many actions
 	onTransact func()             // if set, the next Transact call runs it first
 }
 
@@ -60,7 +65,17 @@ func (f *farm) Transact(
 		f.onTransact = nil
 		hook()
 	}
-	return f.Catalog.Transact(ctx, decide)
+	var interruption error
+	results, err := f.Catalog.Transact(ctx, func(v catalog.View) ([]catalog.Action, error) {
+		actions, err := decide(v)
+		if f.failAfter > 0 && f.failAfter < len(actions) {
+			actions = actions[:f.failAfter]
+			interruption = catalog.ErrUncertain
+		}
+		f.failAfter = 0
+		return actions, err
+	})
+	return results, cmp.Or(err, interruption)
 }
 
 func (f *farm) Unused(
@@ -96,7 +111,7 @@ func (f *farm) Member(id string) (member.Member, bool) {
 func (f *farm) CheckOwner() error { return nil }
 
 func (f *farm) HaveRepoLinks(ctx context.Context, digests []oci.Digest) ([]bool, error) {
-	return f.HoldsAll(ctx, digests, false)
+	return f.RetainsAll(ctx, digests, false)
 }
 
 // noLinks is a repository link cache that stores nothing.
@@ -147,7 +162,9 @@ func newRegistry(t *testing.T, retention ...hosted.Rule) (*hosted.Registry, *far
 		t.Fatal(err)
 	}
 
-	r := hosted.New(hosted.Config{Node: self, Server: true, Prefix: app.Upstream, Retention: retention}, hosted.Deps{
+	settings := hosted.Config{Node: self, Server: true, Prefix: app.Upstream, Retention: retention}
+	settings.UndoPeriod = undoPeriod
+	r := hosted.New(settings, hosted.Deps{
 		Store:     store,
 		Catalog:   f,
 		Replicas:  replicator,

@@ -37,6 +37,7 @@ type change struct {
 	Public     []oci.Image
 	RolledBack []oci.Image
 	Parts      []oci.Digest
+	Deleted    oci.Image
 }
 
 const (

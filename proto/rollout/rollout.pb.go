@@ -92,6 +92,9 @@ const (
 	ChangeRequest_KIND_UNBLOCK       ChangeRequest_Kind = 12
 	ChangeRequest_KIND_SET_TAGS      ChangeRequest_Kind = 13 // sets tags on hosted and imported images
 	ChangeRequest_KIND_REMOVE_IMPORT ChangeRequest_Kind = 14 // removes an imported image with its pins and warm-up jobs
+	ChangeRequest_KIND_RESTORE       ChangeRequest_Kind = 15 // undoes a deletion
+	ChangeRequest_KIND_ERASE         ChangeRequest_Kind = 16 // permanently deletes a hosted, imported or deleted image
+	ChangeRequest_KIND_ERASE_DELETED ChangeRequest_Kind = 17 // makes all deletions permanent
 )
 
 // Enum value maps for ChangeRequest_Kind.
@@ -112,6 +115,9 @@ var (
 		12: "KIND_UNBLOCK",
 		13: "KIND_SET_TAGS",
 		14: "KIND_REMOVE_IMPORT",
+		15: "KIND_RESTORE",
+		16: "KIND_ERASE",
+		17: "KIND_ERASE_DELETED",
 	}
 	ChangeRequest_Kind_value = map[string]int32{
 		"KIND_UNSPECIFIED":   0,
@@ -129,6 +135,9 @@ var (
 		"KIND_UNBLOCK":       12,
 		"KIND_SET_TAGS":      13,
 		"KIND_REMOVE_IMPORT": 14,
+		"KIND_RESTORE":       15,
+		"KIND_ERASE":         16,
+		"KIND_ERASE_DELETED": 17,
 	}
 )
 
@@ -156,7 +165,7 @@ func (x ChangeRequest_Kind) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use ChangeRequest_Kind.Descriptor instead.
 func (ChangeRequest_Kind) EnumDescriptor() ([]byte, []int) {
-	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{22, 0}
+	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{24, 0}
 }
 
 type SlotRequest_Action int32
@@ -208,7 +217,7 @@ func (x SlotRequest_Action) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use SlotRequest_Action.Descriptor instead.
 func (SlotRequest_Action) EnumDescriptor() ([]byte, []int) {
-	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{26, 0}
+	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{28, 0}
 }
 
 // Engine describes a host's container engine, for the repositories in the request.
@@ -1358,6 +1367,86 @@ func (*RemoveCachedReply) Descriptor() ([]byte, []int) {
 	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{19}
 }
 
+type UnlinkRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Links         []string               `protobuf:"bytes,1,rep,name=links,proto3" json:"links,omitempty"` // as REPOSITORY@DIGEST
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *UnlinkRequest) Reset() {
+	*x = UnlinkRequest{}
+	mi := &file_proto_rollout_rollout_proto_msgTypes[20]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *UnlinkRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*UnlinkRequest) ProtoMessage() {}
+
+func (x *UnlinkRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_proto_rollout_rollout_proto_msgTypes[20]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use UnlinkRequest.ProtoReflect.Descriptor instead.
+func (*UnlinkRequest) Descriptor() ([]byte, []int) {
+	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{20}
+}
+
+func (x *UnlinkRequest) GetLinks() []string {
+	if x != nil {
+		return x.Links
+	}
+	return nil
+}
+
+type UnlinkReply struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *UnlinkReply) Reset() {
+	*x = UnlinkReply{}
+	mi := &file_proto_rollout_rollout_proto_msgTypes[21]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *UnlinkReply) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*UnlinkReply) ProtoMessage() {}
+
+func (x *UnlinkReply) ProtoReflect() protoreflect.Message {
+	mi := &file_proto_rollout_rollout_proto_msgTypes[21]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use UnlinkReply.ProtoReflect.Descriptor instead.
+func (*UnlinkReply) Descriptor() ([]byte, []int) {
+	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{21}
+}
+
 // Hosts selects the hosts to warm.
 type Hosts struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -1369,7 +1458,7 @@ type Hosts struct {
 
 func (x *Hosts) Reset() {
 	*x = Hosts{}
-	mi := &file_proto_rollout_rollout_proto_msgTypes[20]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1381,7 +1470,7 @@ func (x *Hosts) String() string {
 func (*Hosts) ProtoMessage() {}
 
 func (x *Hosts) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_rollout_rollout_proto_msgTypes[20]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1394,7 +1483,7 @@ func (x *Hosts) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Hosts.ProtoReflect.Descriptor instead.
 func (*Hosts) Descriptor() ([]byte, []int) {
-	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{20}
+	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *Hosts) GetText() string {
@@ -1427,7 +1516,7 @@ type Block struct {
 
 func (x *Block) Reset() {
 	*x = Block{}
-	mi := &file_proto_rollout_rollout_proto_msgTypes[21]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1439,7 +1528,7 @@ func (x *Block) String() string {
 func (*Block) ProtoMessage() {}
 
 func (x *Block) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_rollout_rollout_proto_msgTypes[21]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1452,7 +1541,7 @@ func (x *Block) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Block.ProtoReflect.Descriptor instead.
 func (*Block) Descriptor() ([]byte, []int) {
-	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{21}
+	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *Block) GetDigest() string {
@@ -1505,33 +1594,35 @@ func (x *Block) GetRepositories() []string {
 }
 
 type ChangeRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Kind          ChangeRequest_Kind     `protobuf:"varint,1,opt,name=kind,proto3,enum=pullonce.rollout.ChangeRequest_Kind" json:"kind,omitempty"`
-	Images        []string               `protobuf:"bytes,2,rep,name=images,proto3" json:"images,omitempty"`
-	Event         []byte                 `protobuf:"bytes,25,opt,name=event,proto3" json:"event,omitempty"`                             // an audit.Event as JSON: the actor, and the template for the change's events
-	Node          string                 `protobuf:"bytes,3,opt,name=node,proto3" json:"node,omitempty"`                                // ID of the caller; ignored when the caller has a certificate
-	User          string                 `protobuf:"bytes,4,opt,name=user,proto3" json:"user,omitempty"`                                // pin, hold: the deployer's user name; empty for an operator
-	DurationNs    int64                  `protobuf:"varint,5,opt,name=duration_ns,json=durationNs,proto3" json:"duration_ns,omitempty"` // pin, warm: 0 means no expiry
-	IfPinned      []string               `protobuf:"bytes,6,rep,name=if_pinned,json=ifPinned,proto3" json:"if_pinned,omitempty"`        // pin: fail if these pins have changed
-	Hosts         *Hosts                 `protobuf:"bytes,7,opt,name=hosts,proto3" json:"hosts,omitempty"`                              // warm, keep
-	Platforms     []string               `protobuf:"bytes,8,rep,name=platforms,proto3" json:"platforms,omitempty"`                      // warm, keep
-	Engine        bool                   `protobuf:"varint,9,opt,name=engine,proto3" json:"engine,omitempty"`                           // warm, keep: the engines pull the images too
-	Parallel      int64                  `protobuf:"varint,10,opt,name=parallel,proto3" json:"parallel,omitempty"`                      // warm, keep: how many engines may pull at the same time; 0 means no limit
-	Extend        bool                   `protobuf:"varint,11,opt,name=extend,proto3" json:"extend,omitempty"`                          // warm: do not shorten an existing warm-up job
-	Automatic     bool                   `protobuf:"varint,12,opt,name=automatic,proto3" json:"automatic,omitempty"`                    // warm: triggered by a push
-	Replace       bool                   `protobuf:"varint,13,opt,name=replace,proto3" json:"replace,omitempty"`                        // set tags: allow overwriting pinned and hosted tags
-	Block         *Block                 `protobuf:"bytes,14,opt,name=block,proto3" json:"block,omitempty"`                             // block, unblock
-	Ended         []string               `protobuf:"bytes,15,rep,name=ended,proto3" json:"ended,omitempty"`                             // block: images whose pins and warm-up jobs are removed
-	Public        []string               `protobuf:"bytes,16,rep,name=public,proto3" json:"public,omitempty"`                           // pin: the images that the upstream supplies without credentials
-	RolledBack    []string               `protobuf:"bytes,17,rep,name=rolled_back,json=rolledBack,proto3" json:"rolled_back,omitempty"` // pin: the versions that a rollback leaves
-	Parts         []string               `protobuf:"bytes,18,rep,name=parts,proto3" json:"parts,omitempty"`                             // remove: the digests of a cached image's manifests and blobs
+	state      protoimpl.MessageState `protogen:"open.v1"`
+	Kind       ChangeRequest_Kind     `protobuf:"varint,1,opt,name=kind,proto3,enum=pullonce.rollout.ChangeRequest_Kind" json:"kind,omitempty"`
+	Images     []string               `protobuf:"bytes,2,rep,name=images,proto3" json:"images,omitempty"`
+	Event      []byte                 `protobuf:"bytes,25,opt,name=event,proto3" json:"event,omitempty"`                             // an audit.Event as JSON: the actor, and the template for the change's events
+	Node       string                 `protobuf:"bytes,3,opt,name=node,proto3" json:"node,omitempty"`                                // ID of the caller; ignored when the caller has a certificate
+	User       string                 `protobuf:"bytes,4,opt,name=user,proto3" json:"user,omitempty"`                                // pin, hold: the deployer's user name; empty for an operator
+	DurationNs int64                  `protobuf:"varint,5,opt,name=duration_ns,json=durationNs,proto3" json:"duration_ns,omitempty"` // pin, warm: 0 means no expiry
+	IfPinned   []string               `protobuf:"bytes,6,rep,name=if_pinned,json=ifPinned,proto3" json:"if_pinned,omitempty"`        // pin: fail if these pins have changed
+	Hosts      *Hosts                 `protobuf:"bytes,7,opt,name=hosts,proto3" json:"hosts,omitempty"`                              // warm, keep
+	Platforms  []string               `protobuf:"bytes,8,rep,name=platforms,proto3" json:"platforms,omitempty"`                      // warm, keep
+	Engine     bool                   `protobuf:"varint,9,opt,name=engine,proto3" json:"engine,omitempty"`                           // warm, keep: the engines pull the images too
+	Parallel   int64                  `protobuf:"varint,10,opt,name=parallel,proto3" json:"parallel,omitempty"`                      // warm, keep: how many engines may pull at the same time; 0 means no limit
+	Extend     bool                   `protobuf:"varint,11,opt,name=extend,proto3" json:"extend,omitempty"`                          // warm: do not shorten an existing warm-up job
+	Automatic  bool                   `protobuf:"varint,12,opt,name=automatic,proto3" json:"automatic,omitempty"`                    // warm: triggered by a push
+	Replace    bool                   `protobuf:"varint,13,opt,name=replace,proto3" json:"replace,omitempty"`                        // set tags: allow overwriting pinned and hosted tags
+	Block      *Block                 `protobuf:"bytes,14,opt,name=block,proto3" json:"block,omitempty"`                             // block, unblock
+	Ended      []string               `protobuf:"bytes,15,rep,name=ended,proto3" json:"ended,omitempty"`                             // block: images whose pins and warm-up jobs are removed
+	Public     []string               `protobuf:"bytes,16,rep,name=public,proto3" json:"public,omitempty"`                           // pin: the images that the upstream supplies without credentials
+	RolledBack []string               `protobuf:"bytes,17,rep,name=rolled_back,json=rolledBack,proto3" json:"rolled_back,omitempty"` // pin: the versions that a rollback leaves
+	Parts      []string               `protobuf:"bytes,18,rep,name=parts,proto3" json:"parts,omitempty"`                             // remove: the digests of a cached image's manifests and blobs
+	// restore, erase: the image. It is not in "images", so that a leader that lacks these kinds does nothing.
+	Deleted       string `protobuf:"bytes,30,opt,name=deleted,proto3" json:"deleted,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ChangeRequest) Reset() {
 	*x = ChangeRequest{}
-	mi := &file_proto_rollout_rollout_proto_msgTypes[22]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1543,7 +1634,7 @@ func (x *ChangeRequest) String() string {
 func (*ChangeRequest) ProtoMessage() {}
 
 func (x *ChangeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_rollout_rollout_proto_msgTypes[22]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1556,7 +1647,7 @@ func (x *ChangeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ChangeRequest.ProtoReflect.Descriptor instead.
 func (*ChangeRequest) Descriptor() ([]byte, []int) {
-	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{22}
+	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *ChangeRequest) GetKind() ChangeRequest_Kind {
@@ -1692,16 +1783,24 @@ func (x *ChangeRequest) GetParts() []string {
 	return nil
 }
 
+func (x *ChangeRequest) GetDeleted() string {
+	if x != nil {
+		return x.Deleted
+	}
+	return ""
+}
+
 type ChangeReply struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Removed       []string               `protobuf:"bytes,1,rep,name=removed,proto3" json:"removed,omitempty"` // names of the removed images
+	Deleted       *ChangeReply_Deleted   `protobuf:"bytes,5,opt,name=deleted,proto3" json:"deleted,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ChangeReply) Reset() {
 	*x = ChangeReply{}
-	mi := &file_proto_rollout_rollout_proto_msgTypes[23]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1713,7 +1812,7 @@ func (x *ChangeReply) String() string {
 func (*ChangeReply) ProtoMessage() {}
 
 func (x *ChangeReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_rollout_rollout_proto_msgTypes[23]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1726,12 +1825,19 @@ func (x *ChangeReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ChangeReply.ProtoReflect.Descriptor instead.
 func (*ChangeReply) Descriptor() ([]byte, []int) {
-	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{23}
+	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *ChangeReply) GetRemoved() []string {
 	if x != nil {
 		return x.Removed
+	}
+	return nil
+}
+
+func (x *ChangeReply) GetDeleted() *ChangeReply_Deleted {
+	if x != nil {
+		return x.Deleted
 	}
 	return nil
 }
@@ -1746,7 +1852,7 @@ type RetainRequest struct {
 
 func (x *RetainRequest) Reset() {
 	*x = RetainRequest{}
-	mi := &file_proto_rollout_rollout_proto_msgTypes[24]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1758,7 +1864,7 @@ func (x *RetainRequest) String() string {
 func (*RetainRequest) ProtoMessage() {}
 
 func (x *RetainRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_rollout_rollout_proto_msgTypes[24]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1771,7 +1877,7 @@ func (x *RetainRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RetainRequest.ProtoReflect.Descriptor instead.
 func (*RetainRequest) Descriptor() ([]byte, []int) {
-	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{24}
+	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *RetainRequest) GetDryRun() bool {
@@ -1800,7 +1906,7 @@ type RetainReply struct {
 
 func (x *RetainReply) Reset() {
 	*x = RetainReply{}
-	mi := &file_proto_rollout_rollout_proto_msgTypes[25]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1812,7 +1918,7 @@ func (x *RetainReply) String() string {
 func (*RetainReply) ProtoMessage() {}
 
 func (x *RetainReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_rollout_rollout_proto_msgTypes[25]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1825,7 +1931,7 @@ func (x *RetainReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RetainReply.ProtoReflect.Descriptor instead.
 func (*RetainReply) Descriptor() ([]byte, []int) {
-	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{25}
+	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *RetainReply) GetRemovedTags() int64 {
@@ -1867,7 +1973,7 @@ type SlotRequest struct {
 
 func (x *SlotRequest) Reset() {
 	*x = SlotRequest{}
-	mi := &file_proto_rollout_rollout_proto_msgTypes[26]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1879,7 +1985,7 @@ func (x *SlotRequest) String() string {
 func (*SlotRequest) ProtoMessage() {}
 
 func (x *SlotRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_rollout_rollout_proto_msgTypes[26]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1892,7 +1998,7 @@ func (x *SlotRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SlotRequest.ProtoReflect.Descriptor instead.
 func (*SlotRequest) Descriptor() ([]byte, []int) {
-	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{26}
+	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *SlotRequest) GetAction() SlotRequest_Action {
@@ -1925,7 +2031,7 @@ type SlotReply struct {
 
 func (x *SlotReply) Reset() {
 	*x = SlotReply{}
-	mi := &file_proto_rollout_rollout_proto_msgTypes[27]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1937,7 +2043,7 @@ func (x *SlotReply) String() string {
 func (*SlotReply) ProtoMessage() {}
 
 func (x *SlotReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_rollout_rollout_proto_msgTypes[27]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1950,7 +2056,7 @@ func (x *SlotReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SlotReply.ProtoReflect.Descriptor instead.
 func (*SlotReply) Descriptor() ([]byte, []int) {
-	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{27}
+	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *SlotReply) GetAcquired() bool {
@@ -1970,7 +2076,7 @@ type RunningRequest struct {
 
 func (x *RunningRequest) Reset() {
 	*x = RunningRequest{}
-	mi := &file_proto_rollout_rollout_proto_msgTypes[28]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1982,7 +2088,7 @@ func (x *RunningRequest) String() string {
 func (*RunningRequest) ProtoMessage() {}
 
 func (x *RunningRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_rollout_rollout_proto_msgTypes[28]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1995,7 +2101,7 @@ func (x *RunningRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RunningRequest.ProtoReflect.Descriptor instead.
 func (*RunningRequest) Descriptor() ([]byte, []int) {
-	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{28}
+	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *RunningRequest) GetImages() []string {
@@ -2020,7 +2126,7 @@ type RunningReply struct {
 
 func (x *RunningReply) Reset() {
 	*x = RunningReply{}
-	mi := &file_proto_rollout_rollout_proto_msgTypes[29]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2032,7 +2138,7 @@ func (x *RunningReply) String() string {
 func (*RunningReply) ProtoMessage() {}
 
 func (x *RunningReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_rollout_rollout_proto_msgTypes[29]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2045,7 +2151,7 @@ func (x *RunningReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RunningReply.ProtoReflect.Descriptor instead.
 func (*RunningReply) Descriptor() ([]byte, []int) {
-	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{29}
+	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{31}
 }
 
 // Keep is an image that stays warm indefinitely.
@@ -2063,7 +2169,7 @@ type ListHostedReply_Keep struct {
 
 func (x *ListHostedReply_Keep) Reset() {
 	*x = ListHostedReply_Keep{}
-	mi := &file_proto_rollout_rollout_proto_msgTypes[32]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2075,7 +2181,7 @@ func (x *ListHostedReply_Keep) String() string {
 func (*ListHostedReply_Keep) ProtoMessage() {}
 
 func (x *ListHostedReply_Keep) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_rollout_rollout_proto_msgTypes[32]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2144,7 +2250,7 @@ type WatchReply_Layer struct {
 
 func (x *WatchReply_Layer) Reset() {
 	*x = WatchReply_Layer{}
-	mi := &file_proto_rollout_rollout_proto_msgTypes[33]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2156,7 +2262,7 @@ func (x *WatchReply_Layer) String() string {
 func (*WatchReply_Layer) ProtoMessage() {}
 
 func (x *WatchReply_Layer) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_rollout_rollout_proto_msgTypes[33]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2193,6 +2299,75 @@ func (x *WatchReply_Layer) GetPieces() string {
 	return ""
 }
 
+// Deleted is the result of restoring or erasing.
+type ChangeReply_Deleted struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Names         []string               `protobuf:"bytes,1,rep,name=names,proto3" json:"names,omitempty"`     // the restored or erased images
+	Skipped       []string               `protobuf:"bytes,2,rep,name=skipped,proto3" json:"skipped,omitempty"` // restore: the tags that now belong to other images
+	Erased        []string               `protobuf:"bytes,3,rep,name=erased,proto3" json:"erased,omitempty"`   // erase: the digests that the farm no longer needs
+	Shared        []string               `protobuf:"bytes,4,rep,name=shared,proto3" json:"shared,omitempty"`   // erase: the digests that other images need
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ChangeReply_Deleted) Reset() {
+	*x = ChangeReply_Deleted{}
+	mi := &file_proto_rollout_rollout_proto_msgTypes[37]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ChangeReply_Deleted) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ChangeReply_Deleted) ProtoMessage() {}
+
+func (x *ChangeReply_Deleted) ProtoReflect() protoreflect.Message {
+	mi := &file_proto_rollout_rollout_proto_msgTypes[37]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ChangeReply_Deleted.ProtoReflect.Descriptor instead.
+func (*ChangeReply_Deleted) Descriptor() ([]byte, []int) {
+	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{25, 0}
+}
+
+func (x *ChangeReply_Deleted) GetNames() []string {
+	if x != nil {
+		return x.Names
+	}
+	return nil
+}
+
+func (x *ChangeReply_Deleted) GetSkipped() []string {
+	if x != nil {
+		return x.Skipped
+	}
+	return nil
+}
+
+func (x *ChangeReply_Deleted) GetErased() []string {
+	if x != nil {
+		return x.Erased
+	}
+	return nil
+}
+
+func (x *ChangeReply_Deleted) GetShared() []string {
+	if x != nil {
+		return x.Shared
+	}
+	return nil
+}
+
 type RetainReply_Decision struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Image         string                 `protobuf:"bytes,1,opt,name=image,proto3" json:"image,omitempty"`
@@ -2204,7 +2379,7 @@ type RetainReply_Decision struct {
 
 func (x *RetainReply_Decision) Reset() {
 	*x = RetainReply_Decision{}
-	mi := &file_proto_rollout_rollout_proto_msgTypes[35]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2216,7 +2391,7 @@ func (x *RetainReply_Decision) String() string {
 func (*RetainReply_Decision) ProtoMessage() {}
 
 func (x *RetainReply_Decision) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_rollout_rollout_proto_msgTypes[35]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2229,7 +2404,7 @@ func (x *RetainReply_Decision) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RetainReply_Decision.ProtoReflect.Descriptor instead.
 func (*RetainReply_Decision) Descriptor() ([]byte, []int) {
-	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{25, 0}
+	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{27, 0}
 }
 
 func (x *RetainReply_Decision) GetImage() string {
@@ -2360,7 +2535,10 @@ const file_proto_rollout_rollout_proto_rawDesc = "" +
 	"\x13RemoveCachedRequest\x12\x14\n" +
 	"\x05image\x18\x01 \x01(\tR\x05image\x12\x18\n" +
 	"\adigests\x18\x02 \x03(\tR\adigests\"\x13\n" +
-	"\x11RemoveCachedReply\"6\n" +
+	"\x11RemoveCachedReply\"%\n" +
+	"\rUnlinkRequest\x12\x14\n" +
+	"\x05links\x18\x01 \x03(\tR\x05links\"\r\n" +
+	"\vUnlinkReply\"6\n" +
 	"\x05Hosts\x12\x12\n" +
 	"\x04text\x18\x01 \x01(\tR\x04text\x12\x19\n" +
 	"\bmax_hash\x18\x02 \x01(\x04R\amaxHash\"\xc8\x01\n" +
@@ -2373,7 +2551,7 @@ const file_proto_rollout_rollout_proto_rawDesc = "" +
 	"\x04name\x18\x04 \x01(\tR\x04name\x12\x16\n" +
 	"\x06reason\x18\x05 \x01(\tR\x06reason\x12\x19\n" +
 	"\bsince_ns\x18\x06 \x01(\x03R\asinceNs\x12\"\n" +
-	"\frepositories\x18\a \x03(\tR\frepositories\"\xcd\x06\n" +
+	"\frepositories\x18\a \x03(\tR\frepositories\"\xa1\a\n" +
 	"\rChangeRequest\x128\n" +
 	"\x04kind\x18\x01 \x01(\x0e2$.pullonce.rollout.ChangeRequest.KindR\x04kind\x12\x16\n" +
 	"\x06images\x18\x02 \x03(\tR\x06images\x12\x14\n" +
@@ -2396,7 +2574,8 @@ const file_proto_rollout_rollout_proto_rawDesc = "" +
 	"\x06public\x18\x10 \x03(\tR\x06public\x12\x1f\n" +
 	"\vrolled_back\x18\x11 \x03(\tR\n" +
 	"rolledBack\x12\x14\n" +
-	"\x05parts\x18\x12 \x03(\tR\x05parts\"\x88\x02\n" +
+	"\x05parts\x18\x12 \x03(\tR\x05parts\x12\x18\n" +
+	"\adeleted\x18\x1e \x01(\tR\adeleted\"\xc2\x02\n" +
 	"\x04Kind\x12\x14\n" +
 	"\x10KIND_UNSPECIFIED\x10\x00\x12\f\n" +
 	"\bKIND_PIN\x10\x01\x12\x0e\n" +
@@ -2417,9 +2596,19 @@ const file_proto_rollout_rollout_proto_rawDesc = "" +
 	"KIND_BLOCK\x10\v\x12\x10\n" +
 	"\fKIND_UNBLOCK\x10\f\x12\x11\n" +
 	"\rKIND_SET_TAGS\x10\r\x12\x16\n" +
-	"\x12KIND_REMOVE_IMPORT\x10\x0e\"'\n" +
+	"\x12KIND_REMOVE_IMPORT\x10\x0e\x12\x10\n" +
+	"\fKIND_RESTORE\x10\x0f\x12\x0e\n" +
+	"\n" +
+	"KIND_ERASE\x10\x10\x12\x16\n" +
+	"\x12KIND_ERASE_DELETED\x10\x11\"\xd3\x01\n" +
 	"\vChangeReply\x12\x18\n" +
-	"\aremoved\x18\x01 \x03(\tR\aremoved\">\n" +
+	"\aremoved\x18\x01 \x03(\tR\aremoved\x12?\n" +
+	"\adeleted\x18\x05 \x01(\v2%.pullonce.rollout.ChangeReply.DeletedR\adeleted\x1ai\n" +
+	"\aDeleted\x12\x14\n" +
+	"\x05names\x18\x01 \x03(\tR\x05names\x12\x18\n" +
+	"\askipped\x18\x02 \x03(\tR\askipped\x12\x16\n" +
+	"\x06erased\x18\x03 \x03(\tR\x06erased\x12\x16\n" +
+	"\x06shared\x18\x04 \x03(\tR\x06shared\">\n" +
 	"\rRetainRequest\x12\x17\n" +
 	"\adry_run\x18\x01 \x01(\bR\x06dryRun\x12\x14\n" +
 	"\x05actor\x18\x19 \x01(\fR\x05actor\"\x89\x02\n" +
@@ -2446,7 +2635,7 @@ const file_proto_rollout_rollout_proto_rawDesc = "" +
 	"\x0eRunningRequest\x12\x16\n" +
 	"\x06images\x18\x01 \x03(\tR\x06images\x12\x1a\n" +
 	"\bplatform\x18\x02 \x01(\tR\bplatform\"\x0e\n" +
-	"\fRunningReply2\x8b\t\n" +
+	"\fRunningReply2\xd5\t\n" +
 	"\aRollout\x12C\n" +
 	"\x05Check\x12\x1d.pullonce.rollout.HostRequest\x1a\x1b.pullonce.rollout.HostReply\x12F\n" +
 	"\bProgress\x12\x1d.pullonce.rollout.HostRequest\x1a\x1b.pullonce.rollout.HostReply\x12B\n" +
@@ -2460,6 +2649,7 @@ const file_proto_rollout_rollout_proto_rawDesc = "" +
 	"\x05Watch\x12\x1e.pullonce.rollout.WatchRequest\x1a\x1c.pullonce.rollout.WatchReply\x12W\n" +
 	"\vDeployments\x12$.pullonce.rollout.DeploymentsRequest\x1a\".pullonce.rollout.DeploymentsReply\x12Z\n" +
 	"\fRemoveCached\x12%.pullonce.rollout.RemoveCachedRequest\x1a#.pullonce.rollout.RemoveCachedReply\x12H\n" +
+	"\x06Unlink\x12\x1f.pullonce.rollout.UnlinkRequest\x1a\x1d.pullonce.rollout.UnlinkReply\x12H\n" +
 	"\x06Change\x12\x1f.pullonce.rollout.ChangeRequest\x1a\x1d.pullonce.rollout.ChangeReply\x12N\n" +
 	"\n" +
 	"ListHosted\x12\x1d.pullonce.rollout.ListRequest\x1a!.pullonce.rollout.ListHostedReply\x12H\n" +
@@ -2480,7 +2670,7 @@ func file_proto_rollout_rollout_proto_rawDescGZIP() []byte {
 }
 
 var file_proto_rollout_rollout_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
-var file_proto_rollout_rollout_proto_msgTypes = make([]protoimpl.MessageInfo, 36)
+var file_proto_rollout_rollout_proto_msgTypes = make([]protoimpl.MessageInfo, 39)
 var file_proto_rollout_rollout_proto_goTypes = []any{
 	(HostReply_Step)(0),          // 0: pullonce.rollout.HostReply.Step
 	(ChangeRequest_Kind)(0),      // 1: pullonce.rollout.ChangeRequest.Kind
@@ -2505,78 +2695,84 @@ var file_proto_rollout_rollout_proto_goTypes = []any{
 	(*WatchReply)(nil),           // 20: pullonce.rollout.WatchReply
 	(*RemoveCachedRequest)(nil),  // 21: pullonce.rollout.RemoveCachedRequest
 	(*RemoveCachedReply)(nil),    // 22: pullonce.rollout.RemoveCachedReply
-	(*Hosts)(nil),                // 23: pullonce.rollout.Hosts
-	(*Block)(nil),                // 24: pullonce.rollout.Block
-	(*ChangeRequest)(nil),        // 25: pullonce.rollout.ChangeRequest
-	(*ChangeReply)(nil),          // 26: pullonce.rollout.ChangeReply
-	(*RetainRequest)(nil),        // 27: pullonce.rollout.RetainRequest
-	(*RetainReply)(nil),          // 28: pullonce.rollout.RetainReply
-	(*SlotRequest)(nil),          // 29: pullonce.rollout.SlotRequest
-	(*SlotReply)(nil),            // 30: pullonce.rollout.SlotReply
-	(*RunningRequest)(nil),       // 31: pullonce.rollout.RunningRequest
-	(*RunningReply)(nil),         // 32: pullonce.rollout.RunningReply
-	nil,                          // 33: pullonce.rollout.Engine.TagsEntry
-	nil,                          // 34: pullonce.rollout.Engine.RunningEntry
-	(*ListHostedReply_Keep)(nil), // 35: pullonce.rollout.ListHostedReply.Keep
-	(*WatchReply_Layer)(nil),     // 36: pullonce.rollout.WatchReply.Layer
-	nil,                          // 37: pullonce.rollout.WatchReply.FromPeersEntry
-	(*RetainReply_Decision)(nil), // 38: pullonce.rollout.RetainReply.Decision
+	(*UnlinkRequest)(nil),        // 23: pullonce.rollout.UnlinkRequest
+	(*UnlinkReply)(nil),          // 24: pullonce.rollout.UnlinkReply
+	(*Hosts)(nil),                // 25: pullonce.rollout.Hosts
+	(*Block)(nil),                // 26: pullonce.rollout.Block
+	(*ChangeRequest)(nil),        // 27: pullonce.rollout.ChangeRequest
+	(*ChangeReply)(nil),          // 28: pullonce.rollout.ChangeReply
+	(*RetainRequest)(nil),        // 29: pullonce.rollout.RetainRequest
+	(*RetainReply)(nil),          // 30: pullonce.rollout.RetainReply
+	(*SlotRequest)(nil),          // 31: pullonce.rollout.SlotRequest
+	(*SlotReply)(nil),            // 32: pullonce.rollout.SlotReply
+	(*RunningRequest)(nil),       // 33: pullonce.rollout.RunningRequest
+	(*RunningReply)(nil),         // 34: pullonce.rollout.RunningReply
+	nil,                          // 35: pullonce.rollout.Engine.TagsEntry
+	nil,                          // 36: pullonce.rollout.Engine.RunningEntry
+	(*ListHostedReply_Keep)(nil), // 37: pullonce.rollout.ListHostedReply.Keep
+	(*WatchReply_Layer)(nil),     // 38: pullonce.rollout.WatchReply.Layer
+	nil,                          // 39: pullonce.rollout.WatchReply.FromPeersEntry
+	(*ChangeReply_Deleted)(nil),  // 40: pullonce.rollout.ChangeReply.Deleted
+	(*RetainReply_Decision)(nil), // 41: pullonce.rollout.RetainReply.Decision
 }
 var file_proto_rollout_rollout_proto_depIdxs = []int32{
-	33, // 0: pullonce.rollout.Engine.tags:type_name -> pullonce.rollout.Engine.TagsEntry
-	34, // 1: pullonce.rollout.Engine.running:type_name -> pullonce.rollout.Engine.RunningEntry
+	35, // 0: pullonce.rollout.Engine.tags:type_name -> pullonce.rollout.Engine.TagsEntry
+	36, // 1: pullonce.rollout.Engine.running:type_name -> pullonce.rollout.Engine.RunningEntry
 	5,  // 2: pullonce.rollout.HostRequest.warmup:type_name -> pullonce.rollout.Warmup
-	23, // 3: pullonce.rollout.Warmup.hosts:type_name -> pullonce.rollout.Hosts
+	25, // 3: pullonce.rollout.Warmup.hosts:type_name -> pullonce.rollout.Hosts
 	0,  // 4: pullonce.rollout.HostReply.step:type_name -> pullonce.rollout.HostReply.Step
 	3,  // 5: pullonce.rollout.HostReply.engine:type_name -> pullonce.rollout.Engine
 	3,  // 6: pullonce.rollout.SyncReply.engine:type_name -> pullonce.rollout.Engine
 	14, // 7: pullonce.rollout.ListStoredReply.images:type_name -> pullonce.rollout.ListedImage
 	3,  // 8: pullonce.rollout.ListStoredReply.engine:type_name -> pullonce.rollout.Engine
 	14, // 9: pullonce.rollout.ListHostedReply.images:type_name -> pullonce.rollout.ListedImage
-	35, // 10: pullonce.rollout.ListHostedReply.keeps:type_name -> pullonce.rollout.ListHostedReply.Keep
-	36, // 11: pullonce.rollout.WatchReply.layers:type_name -> pullonce.rollout.WatchReply.Layer
-	37, // 12: pullonce.rollout.WatchReply.from_peers:type_name -> pullonce.rollout.WatchReply.FromPeersEntry
+	37, // 10: pullonce.rollout.ListHostedReply.keeps:type_name -> pullonce.rollout.ListHostedReply.Keep
+	38, // 11: pullonce.rollout.WatchReply.layers:type_name -> pullonce.rollout.WatchReply.Layer
+	39, // 12: pullonce.rollout.WatchReply.from_peers:type_name -> pullonce.rollout.WatchReply.FromPeersEntry
 	3,  // 13: pullonce.rollout.WatchReply.engine:type_name -> pullonce.rollout.Engine
 	1,  // 14: pullonce.rollout.ChangeRequest.kind:type_name -> pullonce.rollout.ChangeRequest.Kind
-	23, // 15: pullonce.rollout.ChangeRequest.hosts:type_name -> pullonce.rollout.Hosts
-	24, // 16: pullonce.rollout.ChangeRequest.block:type_name -> pullonce.rollout.Block
-	38, // 17: pullonce.rollout.RetainReply.decisions:type_name -> pullonce.rollout.RetainReply.Decision
-	2,  // 18: pullonce.rollout.SlotRequest.action:type_name -> pullonce.rollout.SlotRequest.Action
-	4,  // 19: pullonce.rollout.Rollout.Check:input_type -> pullonce.rollout.HostRequest
-	4,  // 20: pullonce.rollout.Rollout.Progress:input_type -> pullonce.rollout.HostRequest
-	7,  // 21: pullonce.rollout.Rollout.Sync:input_type -> pullonce.rollout.SyncRequest
-	9,  // 22: pullonce.rollout.Rollout.Resolve:input_type -> pullonce.rollout.ResolveRequest
-	11, // 23: pullonce.rollout.Rollout.LastKnown:input_type -> pullonce.rollout.LastKnownRequest
-	13, // 24: pullonce.rollout.Rollout.ListStored:input_type -> pullonce.rollout.ListRequest
-	13, // 25: pullonce.rollout.Rollout.ListTagged:input_type -> pullonce.rollout.ListRequest
-	19, // 26: pullonce.rollout.Rollout.Watch:input_type -> pullonce.rollout.WatchRequest
-	17, // 27: pullonce.rollout.Rollout.Deployments:input_type -> pullonce.rollout.DeploymentsRequest
-	21, // 28: pullonce.rollout.Rollout.RemoveCached:input_type -> pullonce.rollout.RemoveCachedRequest
-	25, // 29: pullonce.rollout.Rollout.Change:input_type -> pullonce.rollout.ChangeRequest
-	13, // 30: pullonce.rollout.Rollout.ListHosted:input_type -> pullonce.rollout.ListRequest
-	27, // 31: pullonce.rollout.Rollout.Retain:input_type -> pullonce.rollout.RetainRequest
-	29, // 32: pullonce.rollout.Rollout.Slot:input_type -> pullonce.rollout.SlotRequest
-	31, // 33: pullonce.rollout.Rollout.Running:input_type -> pullonce.rollout.RunningRequest
-	6,  // 34: pullonce.rollout.Rollout.Check:output_type -> pullonce.rollout.HostReply
-	6,  // 35: pullonce.rollout.Rollout.Progress:output_type -> pullonce.rollout.HostReply
-	8,  // 36: pullonce.rollout.Rollout.Sync:output_type -> pullonce.rollout.SyncReply
-	10, // 37: pullonce.rollout.Rollout.Resolve:output_type -> pullonce.rollout.ResolveReply
-	12, // 38: pullonce.rollout.Rollout.LastKnown:output_type -> pullonce.rollout.LastKnownReply
-	15, // 39: pullonce.rollout.Rollout.ListStored:output_type -> pullonce.rollout.ListStoredReply
-	15, // 40: pullonce.rollout.Rollout.ListTagged:output_type -> pullonce.rollout.ListStoredReply
-	20, // 41: pullonce.rollout.Rollout.Watch:output_type -> pullonce.rollout.WatchReply
-	18, // 42: pullonce.rollout.Rollout.Deployments:output_type -> pullonce.rollout.DeploymentsReply
-	22, // 43: pullonce.rollout.Rollout.RemoveCached:output_type -> pullonce.rollout.RemoveCachedReply
-	26, // 44: pullonce.rollout.Rollout.Change:output_type -> pullonce.rollout.ChangeReply
-	16, // 45: pullonce.rollout.Rollout.ListHosted:output_type -> pullonce.rollout.ListHostedReply
-	28, // 46: pullonce.rollout.Rollout.Retain:output_type -> pullonce.rollout.RetainReply
-	30, // 47: pullonce.rollout.Rollout.Slot:output_type -> pullonce.rollout.SlotReply
-	32, // 48: pullonce.rollout.Rollout.Running:output_type -> pullonce.rollout.RunningReply
-	34, // [34:49] is the sub-list for method output_type
-	19, // [19:34] is the sub-list for method input_type
-	19, // [19:19] is the sub-list for extension type_name
-	19, // [19:19] is the sub-list for extension extendee
-	0,  // [0:19] is the sub-list for field type_name
+	25, // 15: pullonce.rollout.ChangeRequest.hosts:type_name -> pullonce.rollout.Hosts
+	26, // 16: pullonce.rollout.ChangeRequest.block:type_name -> pullonce.rollout.Block
+	40, // 17: pullonce.rollout.ChangeReply.deleted:type_name -> pullonce.rollout.ChangeReply.Deleted
+	41, // 18: pullonce.rollout.RetainReply.decisions:type_name -> pullonce.rollout.RetainReply.Decision
+	2,  // 19: pullonce.rollout.SlotRequest.action:type_name -> pullonce.rollout.SlotRequest.Action
+	4,  // 20: pullonce.rollout.Rollout.Check:input_type -> pullonce.rollout.HostRequest
+	4,  // 21: pullonce.rollout.Rollout.Progress:input_type -> pullonce.rollout.HostRequest
+	7,  // 22: pullonce.rollout.Rollout.Sync:input_type -> pullonce.rollout.SyncRequest
+	9,  // 23: pullonce.rollout.Rollout.Resolve:input_type -> pullonce.rollout.ResolveRequest
+	11, // 24: pullonce.rollout.Rollout.LastKnown:input_type -> pullonce.rollout.LastKnownRequest
+	13, // 25: pullonce.rollout.Rollout.ListStored:input_type -> pullonce.rollout.ListRequest
+	13, // 26: pullonce.rollout.Rollout.ListTagged:input_type -> pullonce.rollout.ListRequest
+	19, // 27: pullonce.rollout.Rollout.Watch:input_type -> pullonce.rollout.WatchRequest
+	17, // 28: pullonce.rollout.Rollout.Deployments:input_type -> pullonce.rollout.DeploymentsRequest
+	21, // 29: pullonce.rollout.Rollout.RemoveCached:input_type -> pullonce.rollout.RemoveCachedRequest
+	23, // 30: pullonce.rollout.Rollout.Unlink:input_type -> pullonce.rollout.UnlinkRequest
+	27, // 31: pullonce.rollout.Rollout.Change:input_type -> pullonce.rollout.ChangeRequest
+	13, // 32: pullonce.rollout.Rollout.ListHosted:input_type -> pullonce.rollout.ListRequest
+	29, // 33: pullonce.rollout.Rollout.Retain:input_type -> pullonce.rollout.RetainRequest
+	31, // 34: pullonce.rollout.Rollout.Slot:input_type -> pullonce.rollout.SlotRequest
+	33, // 35: pullonce.rollout.Rollout.Running:input_type -> pullonce.rollout.RunningRequest
+	6,  // 36: pullonce.rollout.Rollout.Check:output_type -> pullonce.rollout.HostReply
+	6,  // 37: pullonce.rollout.Rollout.Progress:output_type -> pullonce.rollout.HostReply
+	8,  // 38: pullonce.rollout.Rollout.Sync:output_type -> pullonce.rollout.SyncReply
+	10, // 39: pullonce.rollout.Rollout.Resolve:output_type -> pullonce.rollout.ResolveReply
+	12, // 40: pullonce.rollout.Rollout.LastKnown:output_type -> pullonce.rollout.LastKnownReply
+	15, // 41: pullonce.rollout.Rollout.ListStored:output_type -> pullonce.rollout.ListStoredReply
+	15, // 42: pullonce.rollout.Rollout.ListTagged:output_type -> pullonce.rollout.ListStoredReply
+	20, // 43: pullonce.rollout.Rollout.Watch:output_type -> pullonce.rollout.WatchReply
+	18, // 44: pullonce.rollout.Rollout.Deployments:output_type -> pullonce.rollout.DeploymentsReply
+	22, // 45: pullonce.rollout.Rollout.RemoveCached:output_type -> pullonce.rollout.RemoveCachedReply
+	24, // 46: pullonce.rollout.Rollout.Unlink:output_type -> pullonce.rollout.UnlinkReply
+	28, // 47: pullonce.rollout.Rollout.Change:output_type -> pullonce.rollout.ChangeReply
+	16, // 48: pullonce.rollout.Rollout.ListHosted:output_type -> pullonce.rollout.ListHostedReply
+	30, // 49: pullonce.rollout.Rollout.Retain:output_type -> pullonce.rollout.RetainReply
+	32, // 50: pullonce.rollout.Rollout.Slot:output_type -> pullonce.rollout.SlotReply
+	34, // 51: pullonce.rollout.Rollout.Running:output_type -> pullonce.rollout.RunningReply
+	36, // [36:52] is the sub-list for method output_type
+	20, // [20:36] is the sub-list for method input_type
+	20, // [20:20] is the sub-list for extension type_name
+	20, // [20:20] is the sub-list for extension extendee
+	0,  // [0:20] is the sub-list for field type_name
 }
 
 func init() { file_proto_rollout_rollout_proto_init() }
@@ -2590,7 +2786,7 @@ func file_proto_rollout_rollout_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_proto_rollout_rollout_proto_rawDesc), len(file_proto_rollout_rollout_proto_rawDesc)),
 			NumEnums:      3,
-			NumMessages:   36,
+			NumMessages:   39,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

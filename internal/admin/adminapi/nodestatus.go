@@ -66,6 +66,8 @@ type NodeStatus struct {
 	PinCount           int                          `json:"pin_count,omitempty"`
 	NextPinExpiry      imageapi.PinExpiry           `json:"next_pin_expiry,omitzero"`
 	ImagesWithoutSpace []imageapi.ImageWithoutSpace `json:"images_without_space,omitempty"`
+	// RetentionDoubts lists the reasons why retention may have removed tags by mistake. Only servers report them.
+	RetentionDoubts []imageapi.Doubt `json:"retention_doubts,omitempty"`
 
 	Catalog *NodeCatalog `json:"catalog,omitempty"` // nil when the node uses no catalog
 	Hosted  *Hosted      `json:"hosted,omitempty"`
@@ -272,7 +274,7 @@ type Hosted struct {
 	// ExpiringAccounts is the number of accounts that are in use and expire within three days. Only servers report it.
 	ExpiringAccounts int `json:"expiring_accounts,omitempty"`
 	// NoSpace reports whether this server rejects pushes because its free disk space would be below hosted.min_free
-	// even with an empty cache.
+	// even with an empty cache and no deleted images.
 	NoSpace bool `json:"no_space,omitempty"`
 	Uploads int  `json:"uploads"` // uploads in progress
 	Copies  int  `json:"copies"`  // the number of replicas that each blob should have

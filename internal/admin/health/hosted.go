@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"maps"
 	"slices"
+	"time"
 
 	"github.com/pullonce/pullonce/internal/admin/adminapi"
 )
@@ -42,6 +43,27 @@ func (s *assessment) checkHosted() {
 	}
 	s.checkExpiringAccounts()
 	s.checkHostedSettings()
+	s.checkRetention()
+}
+
+// checkRetention reports the removals that may be mistakes. All servers report them, so it uses only one server's list.
+func (s *assessment) checkRetention() {
+	for n := range s.statuses() {
+		if !n.Server || len(n.RetentionDoubts) == 0 {
+			continue
+		}
+
+		for _, d := range n.RetentionDoubts {
+			report := s.notify
+			if d.Likely {
+				report = s.warn
+			}
+			report(adminapi.WarnRetention, "", fmt.Sprintf(
+				"retention removed %s, although %s; to undo this before %s, see p2pctl image ls --deleted",
+				adminapi.Plural(d.Tags, "tag"), d.Reason, d.Until.UTC().Format(time.RFC3339)))
+		}
+		return
+	}
 }
 
 // checkExpiringAccounts adds a notice if accounts are about to expire. It omits their names, because any local user can

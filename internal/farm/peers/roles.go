@@ -76,6 +76,8 @@ var rules = map[string]Rule{
 	"/pullonce.replicas.Replicas/Verify":    serverToServer,
 	"/pullonce.replicas.Replicas/ReadRange": serverToServer,
 	"/pullonce.replicas.Replicas/Collect":   serverToServer,
+	"/pullonce.replicas.Replicas/Remove":    serverToServer,
+	"/pullonce.replicas.Replicas/Pending":   serverToServer,
 
 	"/pullonce.replicas.Replicas/ConfirmLoss": anyToServer,
 
@@ -87,6 +89,7 @@ var rules = map[string]Rule{
 	"/pullonce.rollout.Rollout/Progress":     forwardable,
 	"/pullonce.rollout.Rollout/Sync":         serverToAny,
 	"/pullonce.rollout.Rollout/RemoveCached": serverToAny,
+	"/pullonce.rollout.Rollout/Unlink":       serverToAny,
 	"/pullonce.rollout.Rollout/ListStored":   forwardable,
 	"/pullonce.rollout.Rollout/Watch":        forwardable,
 	"/pullonce.rollout.Rollout/ListTagged":   anyToServer,
