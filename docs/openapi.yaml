@@ -339,6 +339,8 @@ components:
           type: integer
         bytes:
           type: integer
+        deleted_bytes:
+          type: integer
         dry_run:
           type: boolean
         links:
@@ -363,6 +365,7 @@ components:
       - nodes
       - blobs
       - bytes
+      - deleted_bytes
       type: object
     Health:
       properties:
@@ -437,10 +440,16 @@ components:
           items:
             $ref: '#/components/schemas/imageapi.Block'
           type: array
+        deleted:
+          items:
+            $ref: '#/components/schemas/imageapi.Deletion'
+          type: array
         engines:
           items:
             $ref: '#/components/schemas/imageapi.Engine'
           type: array
+        erasure:
+          $ref: '#/components/schemas/imageapi.Erasure'
         failed:
           items:
             $ref: '#/components/schemas/imageapi.Host'
@@ -475,6 +484,9 @@ components:
           items:
             $ref: '#/components/schemas/imageapi.Replacement'
           type: array
+        restorable_until:
+          format: date-time
+          type: string
         rolled_back:
           items:
             type: string
@@ -485,6 +497,10 @@ components:
           type: array
         schema_version:
           type: integer
+        skipped:
+          items:
+            type: string
+          type: array
         started:
           type: boolean
         truncated:
@@ -794,6 +810,10 @@ components:
           type: integer
         proxy_problem:
           type: string
+        retention_doubts:
+          items:
+            $ref: '#/components/schemas/imageapi.Doubt'
+          type: array
         ring:
           $ref: '#/components/schemas/Ring'
         ring_disagreements:
@@ -930,6 +950,10 @@ components:
           type: integer
         proxy_problem:
           type: string
+        retention_doubts:
+          items:
+            $ref: '#/components/schemas/imageapi.Doubt'
+          type: array
         ring:
           $ref: '#/components/schemas/Ring'
         ring_disagreements:
@@ -1708,6 +1732,43 @@ components:
       - remove
       - reason
       type: object
+    imageapi.Deletion:
+      properties:
+        bytes:
+          type: integer
+        cause:
+          type: string
+        missing:
+          type: boolean
+        name:
+          type: string
+        time:
+          format: date-time
+          type: string
+        until:
+          format: date-time
+          type: string
+      required:
+      - name
+      - cause
+      - time
+      - until
+      - bytes
+      type: object
+    imageapi.Doubt:
+      properties:
+        likely:
+          type: boolean
+        reason:
+          type: string
+        tags:
+          type: integer
+        until:
+          format: date-time
+          type: string
+      required:
+      - reason
+      type: object
     imageapi.Engine:
       properties:
         error:
@@ -1761,6 +1822,17 @@ components:
           additionalProperties:
             type: boolean
           type: object
+      type: object
+    imageapi.Erasure:
+      properties:
+        bytes:
+          type: integer
+        shared:
+          items:
+            type: string
+          type: array
+      required:
+      - bytes
       type: object
     imageapi.Export:
       properties:
@@ -2576,6 +2648,62 @@ paths:
       security:
       - adminToken: []
       summary: Block an image on all nodes
+  /v1/images/erase:
+    post:
+      parameters:
+      - in: header
+        name: Pullonce-Deadline
+        schema:
+          type: string
+      requestBody:
+        content:
+          application/json:
+            schema:
+              additionalProperties: false
+              properties:
+                images:
+                  items:
+                    type: string
+                  type: array
+              type: object
+      responses:
+        '200':
+          content:
+            application/json:
+              schema:
+                $ref: '#/components/schemas/ImageResult'
+          description: Success
+        default:
+          $ref: '#/components/responses/Error'
+      security:
+      - adminToken: []
+      summary: Permanently delete an image
+  /v1/images/erase-deleted:
+    post:
+      parameters:
+      - in: header
+        name: Pullonce-Deadline
+        schema:
+          type: string
+      requestBody:
+        content:
+          application/json:
+            schema:
+              additionalProperties: false
+              properties: {}
+              type: object
+      responses:
+        '200':
+          content:
+            application/json:
+              schema:
+                $ref: '#/components/schemas/ImageResult'
+          description: Success
+        default:
+          $ref: '#/components/responses/Error'
+      security:
+      - adminToken: []
+      summary: Make all deletions permanent
   /v1/images/export:
     post:
       description: Select the content with the images and platforms fields, or set
@@ -2777,6 +2905,32 @@ paths:
       security:
       - adminToken: []
       summary: List the farm's images
+  /v1/images/list-deleted:
+    post:
+      parameters:
+      - in: header
+        name: Pullonce-Deadline
+        schema:
+          type: string
+      requestBody:
+        content:
+          application/json:
+            schema:
+              additionalProperties: false
+              properties: {}
+              type: object
+      responses:
+        '200':
+          content:
+            application/json:
+              schema:
+                $ref: '#/components/schemas/ImageResult'
+          description: Success
+        default:
+          $ref: '#/components/responses/Error'
+      security:
+      - adminToken: []
+      summary: List the deleted images
   /v1/images/pin:
     post:
       parameters:
@@ -3014,6 +3168,36 @@ paths:
       security:
       - adminToken: []
       summary: Report the result of a deployment
+  /v1/images/restore:
+    post:
+      parameters:
+      - in: header
+        name: Pullonce-Deadline
+        schema:
+          type: string
+      requestBody:
+        content:
+          application/json:
+            schema:
+              additionalProperties: false
+              properties:
+                images:
+                  items:
+                    type: string
+                  type: array
+              type: object
+      responses:
+        '200':
+          content:
+            application/json:
+              schema:
+                $ref: '#/components/schemas/ImageResult'
+          description: Success
+        default:
+          $ref: '#/components/responses/Error'
+      security:
+      - adminToken: []
+      summary: Restore deleted images
   /v1/images/retag:
     post:
       parameters:
