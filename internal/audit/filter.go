@@ -64,25 +64,51 @@ func (f Filter) MatchesImage(image oci.Image) bool {
 	return repositoryFits && tagFits && digestFits
 }
 
+// requiredTexts returns groups of texts. An encoded event can match f only if it contains a text from each group.
+func (f Filter) requiredTexts() (groups [][][]byte) {
+	add := func(prefix string, ends ...string) {
+		var group [][]byte
+		for _, end := range ends {
+			group = append(group, []byte(prefix+end))
+		}
+		if len(group) > 0 {
+			groups = append(groups, group)
+		}
+	}
+
+	add("", f.ID)
+	add("", f.digits())
+	isNamed := f.Image.Repository != oci.Repository{} && f.digits() == "" // a block may have a digest but no images
+	if isNamed && f.Image.Tag != "" {
+		add(f.Image.ByTag().String(), "@", `"`)
+	} else if isNamed {
+		add(f.Image.Repository.String(), ":", "@", `"`)
+	}
+	if f.User != "" {
+		quoted, _ := json.Marshal(f.User) //nolint:errchkjson // a string always encodes
+		add(`user":`, string(quoted))     // also the end of "local_user"
+	}
+
+	var actions []string
+	for _, action := range f.Actions {
+		actions = append(actions, string(action))
+	}
+	add(`action":"`, actions...)
+	return groups
+}
+
 // Decoder returns a function that decodes the result of Event.Encode, and reports whether it is valid and matches f.
 // The function rejects most other events without decoding them.
 func (f Filter) Decoder() func(raw []byte) (Event, bool) {
-	texts := []string{f.ID, f.digits()}
-	if f.digits() == "" { // an event whose target is the digest may have no images
-		texts = append(texts, f.Image.Repository.Path, f.Image.Tag)
-	}
-	if f.User != "" {
-		quoted, _ := json.Marshal(f.User)              //nolint:errchkjson // a string always encodes
-		texts = append(texts, `user":`+string(quoted)) // also the end of "local_user"
-	}
-	required := slices.DeleteFunc(texts, func(text string) bool { return text == "" })
-
-	return func(raw []byte) (e Event, ok bool) {
-		for _, text := range required {
-			if !bytes.Contains(raw, []byte(text)) {
-				return e, false
+	required := f.requiredTexts()
+	return func(raw []byte) (Event, bool) {
+		for _, group := range required {
+			if !slices.ContainsFunc(group, func(text []byte) bool { return bytes.Contains(raw, text) }) {
+				return Event{}, false
 			}
 		}
+
+		var e Event
 		if json.Unmarshal(raw, &e) != nil {
 			return e, false
 		}

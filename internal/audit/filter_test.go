@@ -69,3 +69,21 @@ func TestEncodeLimitsSize(t *testing.T) {
 			len(raw), len(got.Images), got.Omitted, err)
 	}
 }
+
+// Decoding 100,000 events takes about a second, and the dashboard looks for deployments every second.
+func TestDecoderRejectsSimilarEventsWithoutDecoding(t *testing.T) {
+	repo := oci.Repository{Upstream: "farm.internal", Path: "team/api-worker"}
+	raw := audit.New(t.Context(), audit.Pin, oci.Image{Repository: repo, Tag: "build-12"}).Encode()
+
+	for _, f := range []audit.Filter{
+		{Actions: []audit.Action{audit.Warm, audit.Rollback}},
+		{Image: oci.Image{Repository: oci.Repository{Upstream: "farm.internal", Path: "team/api"}}},
+		{Image: oci.Image{Repository: oci.Repository{Upstream: "docker.io", Path: repo.Path}}},
+		{Image: oci.Image{Repository: repo, Tag: "build-1"}},
+	} {
+		decode := f.Decoder()
+		if allocations := testing.AllocsPerRun(1, func() { decode(raw) }); allocations > 0 {
+			t.Errorf("rejecting an event with %+v takes %v allocations; want none", f, allocations)
+		}
+	}
+}
