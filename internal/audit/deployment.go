@@ -1,6 +1,9 @@
 package audit
 
-import "time"
+import (
+	"cmp"
+	"time"
+)
 
 // The results of a deployment.
 const (
@@ -28,6 +31,25 @@ type Deployment struct {
 	Switched time.Time `json:"switched,omitzero"`
 	// Reported is the time of the client's last report.
 	Reported time.Time `json:"reported,omitzero"`
+}
+
+// Replacing returns the record to store if e is a new version of the stored deployment. Servers send their versions
+// independently, so e may lack the switch or the result. The first result is final, unless it denies the switch.
+func (e Event) Replacing(stored Event) Event {
+	e.Deployment.Switched = cmp.Or(e.Deployment.Switched, stored.Deployment.Switched)
+	if stored.Result != Running {
+		e.Result = stored.Result
+		e.Reason = stored.Reason
+		e.End = stored.End
+		e.Deployment.Ready = stored.Deployment.Ready
+		e.Deployment.Counted = stored.Deployment.Counted
+	}
+
+	if e.Result == Failed && !e.Deployment.Switched.IsZero() {
+		e.Result = Degraded
+		e.Reason = "the tags were switched, but the client reported a failure: " + e.Reason
+	}
+	return e
 }
 
 // asOf returns e, or marks it as abandoned if it is a deployment whose lease has expired. Readers derive this result,

@@ -54,11 +54,7 @@ func (o *Operator) newDeployment(ctx context.Context, q imageapi.Request) *deplo
 	e.Deployment = audit.Deployment{Pin: q.Hold, Engine: q.Engine, Platforms: q.Platforms}
 
 	for _, text := range q.Images {
-		image, short, err := o.parseName(text)
-		if short != "" {
-			image.Digest = oci.Digest{}
-		}
-		if err == nil { // otherwise, Warm rejects the request
+		if image, _, err := o.parseName(text); err == nil { // otherwise, Warm rejects the request
 			e.Images = append(e.Images, image)
 		}
 	}
@@ -120,7 +116,7 @@ func (o *Operator) publishPins(ctx context.Context, q imageapi.Request, pins cha
 		return out, err
 	}
 
-	// Record it again, because the leader may predate events, or a report may have replaced its version.
+	// Record it again, because the leader may predate events.
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	d.event.Deployment.Switched = e.Deployment.Switched
@@ -141,22 +137,11 @@ func (o *Operator) noteImages(ctx context.Context, d *deployment, images []oci.I
 	o.recordDeployment(ctx, d)
 }
 
-// recordDeployment stores d and renews its lease. It needs no quorum. The caller must hold d.mu.
+// recordDeployment stores d and renews its lease; see audit.Event.Replacing. It needs no quorum. The caller must hold
+// d.mu.
 func (o *Operator) recordDeployment(ctx context.Context, d *deployment) {
-	e := &d.event
-	if e.Deployment.Switched.IsZero() { // the leader may have stored it; see publishPins
-		f := audit.Filter{ID: e.ID, Actions: deploymentActions, Since: e.Time, Limit: 1}
-		if stored := o.deps.Catalog.Local().Events(f); len(stored) > 0 {
-			e.Deployment.Switched = stored[0].Deployment.Switched
-		}
-	}
-	if e.Result == audit.Failed && !e.Deployment.Switched.IsZero() {
-		e.Result = audit.Degraded
-		e.Reason = "the tags were switched, but the client reported a failure: " + e.Reason
-	}
-
-	e.Deployment.Reported = time.Now().UTC()
-	o.deps.Catalog.Record(ctx, *e)
+	d.event.Deployment.Reported = time.Now().UTC()
+	o.deps.Catalog.Record(ctx, d.event)
 }
 
 // noteOutcome ends or renews d. It does nothing if d has ended.

@@ -176,16 +176,40 @@ func queryEvents(v View, q *catalogpb.Query, res *catalogpb.QueryResult) (err er
 	return err
 }
 
-// Describe completes the event of a client's deletion with what only the leader knows: the digest of the deleted tag,
-// or the tags of the deleted manifest. It returns any other action unchanged.
+// Describe completes an action's event with what only the leader knows. It returns other actions unchanged.
 func (v View) Describe(action Action) Action {
-	r, ok := action.(recorded)
-	if !ok || !strings.HasPrefix(r.event.Key, classKeys(audit.Delete.Class())) {
-		return action
+	switch do := action.(type) {
+	case recorded:
+		return recorded{do.Action, v.mergeDeployment(v.describeDeletion(do))}
+	case SetSetting:
+		return v.mergeDeployment(do)
+	}
+	return action
+}
+
+// mergeDeployment merges a new version of a deployment's record with the stored one. It returns other settings
+// unchanged.
+func (v View) mergeDeployment(put SetSetting) SetSetting {
+	if !strings.HasPrefix(put.Key, classKeys(audit.Warm.Class())) {
+		return put
+	}
+	var e, stored audit.Event
+	isStored := json.Unmarshal(v.Setting(put.Key), &stored) == nil && stored.Result != ""
+	if !isStored || json.Unmarshal(put.Value, &e) != nil {
+		return put
+	}
+	return SetSetting{put.Key, e.Replacing(stored).Encode()}
+}
+
+// describeDeletion returns r's event. For a client's deletion, it adds the digest of the deleted tag, or the tags of
+// the deleted manifest.
+func (v View) describeDeletion(r recorded) SetSetting {
+	if !strings.HasPrefix(r.event.Key, classKeys(audit.Delete.Class())) {
+		return r.event
 	}
 	var e audit.Event
 	if json.Unmarshal(r.event.Value, &e) != nil || len(e.Images) != 1 {
-		return action
+		return r.event
 	}
 
 	switch do := r.Action.(type) {
@@ -201,7 +225,7 @@ func (v View) Describe(action Action) Action {
 			}
 		}
 	}
-	return WithEvent(r.Action, e)
+	return PutEvent(e)
 }
 
 // ExpiredEvents yields the events that are older than audit.MaxAge, or that exceed the size of their class.

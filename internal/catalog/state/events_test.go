@@ -63,6 +63,27 @@ func TestEventsDoNotMarkCatalogAsWritten(t *testing.T) {
 	}
 }
 
+// If the reply to a pin is lost, the server that reports the failure does not know that the tags have switched.
+func TestDeploymentKeepsItsSwitchInEitherOrder(t *testing.T) {
+	pinned := audit.New(t.Context(), audit.Warm)
+	failed := pinned
+	failed.Result = audit.Failed
+	pinned.Result = audit.Running
+	pinned.Deployment.Switched = start
+	pin := WithEvent(PutPin{Name: "web", Digest: blob("m")}, pinned)
+
+	for _, actions := range [][]Action{{pin, PutEvent(failed)}, {PutEvent(failed), pin}} {
+		s := newScript(t)
+		for _, do := range actions {
+			s.record(s.View().Describe(do))
+		}
+		got := s.View().Events(audit.Filter{})
+		if len(got) != 1 || got[0].Result != audit.Degraded || !got[0].Deployment.Switched.Equal(start) {
+			t.Errorf("events = %+v; want one degraded deployment that has switched its tags", got)
+		}
+	}
+}
+
 // A server that predates events applies the same log without its extensions.
 func TestCopyingAttachedEventsMakesReplicasEqual(t *testing.T) {
 	current, old := NewMachine(), NewMachine()
@@ -142,7 +163,7 @@ func BenchmarkEvents(b *testing.B) {
 	for name, f := range map[string]audit.Filter{
 		"newest":     {Limit: 100},
 		"one digest": {Limit: 100, Image: oci.Image{Digest: blob("build-0")}},
-		"decode all": {Limit: 100, Image: oci.Image{Repository: oci.Repository{Path: "team"}}},
+		"decode all": {},
 	} {
 		b.Run(name, func(b *testing.B) {
 			for b.Loop() {

@@ -94,3 +94,36 @@ func TestDeployerCannotForgeOrHideChanges(t *testing.T) {
 		wantResults(t, n, "warm running", "warm degraded", "pin ", "pin ", "warm started", "warm failed")
 	})
 }
+
+// Behind a load balancer, each server has seen only some of a deployment's requests.
+func TestLateReportThroughAnotherServerKeepsResult(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.Start(t, testfarm.Options{Servers: 2})
+		testfarm.PutImage(t, f, 3933, testfarm.Web, "stable", 2048)
+		id := imageapi.Deployment{Key: "key"}
+		q := imageapi.Request{TTLSeconds: testfarm.Hour, Deployment: id}
+		testfarm.RunImageCommand(t, f, imageapi.Warm, testfarm.WebStable, q)
+
+		_, err := f.Nodes[1].Admin().RunImageCommand(t.Context(), imageapi.Report, reportOf(id, audit.Succeeded))
+		testfarm.NoError(t, err)
+		time.Sleep(audit.Lease / 4)
+		_, err = f.Nodes[0].Admin().RunImageCommand(t.Context(), imageapi.Report, reportOf(id, audit.Running))
+		testfarm.NoError(t, err)
+		wantResults(t, f.Nodes[0], "warm succeeded")
+	})
+}
+
+func TestPinCannotHideInOldDeployment(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.Start(t, testfarm.Options{Servers: 1})
+		image := testfarm.PutImage(t, f, 3934, testfarm.Web, "stable", 2048)
+		id := imageapi.Deployment{Key: "key"}
+		warm := imageapi.Request{TTLSeconds: testfarm.Hour, Hold: true, Deployment: id}
+		testfarm.RunImageCommand(t, f, imageapi.Warm, testfarm.WebStable, warm)
+
+		time.Sleep(time.Hour)
+		name := testfarm.WebStable + "@" + image.Digest.String()
+		testfarm.RunImageCommand(t, f, imageapi.SetPin, name, imageapi.Request{Deployment: id})
+		wantResults(t, f.Nodes[0], "warm running", "pin ")
+	})
+}
