@@ -97,15 +97,22 @@ func (f Filter) requiredTexts() (groups [][][]byte) {
 	return groups
 }
 
+func containsRequired(raw []byte, groups [][][]byte) bool {
+	for _, group := range groups {
+		if !slices.ContainsFunc(group, func(text []byte) bool { return bytes.Contains(raw, text) }) {
+			return false
+		}
+	}
+	return true
+}
+
 // Decoder returns a function that decodes the result of Event.Encode, and reports whether it is valid and matches f.
 // The function rejects most other events without decoding them.
 func (f Filter) Decoder() func(raw []byte) (Event, bool) {
 	required := f.requiredTexts()
 	return func(raw []byte) (Event, bool) {
-		for _, group := range required {
-			if !slices.ContainsFunc(group, func(text []byte) bool { return bytes.Contains(raw, text) }) {
-				return Event{}, false
-			}
+		if !containsRequired(raw, required) {
+			return Event{}, false
 		}
 
 		var e Event

@@ -82,7 +82,7 @@ func TestDecoderRejectsSimilarEventsWithoutDecoding(t *testing.T) {
 		{Image: oci.Image{Repository: repo, Tag: "build-1"}},
 	} {
 		decode := f.Decoder()
-		if allocations := testing.AllocsPerRun(1, func() { decode(raw) }); allocations > 0 {
+		if allocations := testing.AllocsPerRun(100, func() { decode(raw) }); allocations > 0 {
 			t.Errorf("rejecting an event with %+v takes %v allocations; want none", f, allocations)
 		}
 	}
