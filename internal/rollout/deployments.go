@@ -24,6 +24,9 @@ const (
 	maxCachedDeployments = 256
 	// minRenewalInterval limits how often a client's reports write to the catalog.
 	minRenewalInterval = audit.Lease / 6
+	// maxCoveringAge is how long a deployment's record covers its pins. The record is listed and expires by its start
+	// time, so an older one would hide them.
+	maxCoveringAge = time.Hour
 )
 
 var deploymentActions = []audit.Action{audit.Warm, audit.Rollback}
@@ -110,13 +113,15 @@ func (o *Operator) publishPins(ctx context.Context, q imageapi.Request, pins cha
 
 	e.Deployment.Switched = time.Now().UTC()
 	e.Deployment.Reported = e.Deployment.Switched
-	pins.Event = e
+	if time.Since(e.Time) < maxCoveringAge {
+		pins.Event = e
+	}
 	out, err := o.publish(ctx, pins)
 	if err != nil {
 		return out, err
 	}
 
-	// Record it again, because the leader may predate events.
+	// Record it again, because the pins may have their own events, or the leader may predate events.
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	d.event.Deployment.Switched = e.Deployment.Switched
