@@ -1,6 +1,8 @@
 package catalog
 
 import (
+	"bytes"
+	"strings"
 	"testing"
 	"time"
 
@@ -38,4 +40,29 @@ func TestLeaderDeletesExpiredEvents(t *testing.T) {
 			}
 		}
 	})
+}
+
+func TestReportsWithoutQuorumDoNotDisplacePendingEvents(t *testing.T) {
+	p, err := openPending(t.TempDir())
+	if err != nil {
+		t.Fatal(err)
+	}
+
+	report := audit.New(t.Context(), audit.Warm)
+	p.add(PutEvent(report))
+	sending := p.list()[0]
+	for _, result := range []string{audit.Running, audit.Succeeded} {
+		report.Result = result
+		p.add(PutEvent(report))
+	}
+	p.remove(sending)
+	if got := p.list(); len(got) != 1 || !bytes.Equal(got[0].Value, report.Encode()) {
+		t.Errorf("%d versions of an event are pending; want only the latest", len(got))
+	}
+
+	for p.add(PutEvent(audit.New(t.Context(), audit.Warm).Because(strings.Repeat("x", 1000)))) != nil {
+	}
+	if p.add(PutEvent(audit.New(t.Context(), audit.RevokeToken).Because(strings.Repeat("x", 1000)))) == nil {
+		t.Error("a flood of deployments has left no room for a revocation")
+	}
 }

@@ -1,14 +1,17 @@
 package catalog
 
 import (
+	"bytes"
 	"context"
 	"encoding/json"
 	"errors"
 	"io/fs"
 	"log/slog"
 	"os"
+	"path"
 	"path/filepath"
 	"slices"
+	"strings"
 	"sync"
 	"time"
 
@@ -21,8 +24,8 @@ import (
 const (
 	// pendingFile is the file in Config.Dir that holds the pending events.
 	pendingFile = "pending-events.json"
-	// maxPending limits the number of pending events.
-	maxPending = 10_000
+	// maxPendingBytes limits the pending events of each audit.Class, so that one class cannot crowd out another.
+	maxPendingBytes = 2 << 20
 	// recordTimeout is how long Record waits for the catalog.
 	recordTimeout = time.Second
 )
@@ -65,19 +68,36 @@ func openPending(dir string) (*pendingEvents, error) {
 	return p, err
 }
 
-// add queues an event, and returns a channel that is closed once it is stored. It returns nil if the queue is full.
+// add queues an event, or replaces its pending version. It returns a channel that is closed once the event is stored,
+// or nil if the event's class is full.
 func (p *pendingEvents) add(event SetSetting) <-chan struct{} {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if len(p.events) >= maxPending {
+
+	if p.classBytes(event.Key)+len(event.Value) > maxPendingBytes {
 		return nil
 	}
+	i := slices.IndexFunc(p.events, func(e pendingEvent) bool { return e.Key == event.Key })
+	if i < 0 {
+		i = len(p.events)
+		p.events = append(p.events, pendingEvent{stored: make(chan struct{})})
+	}
 
-	stored := make(chan struct{})
-	p.events = append(p.events, pendingEvent{event, stored})
+	p.events[i].SetSetting = event
 	chans.Notify(p.save)
 	chans.Notify(p.send)
-	return stored
+	return p.events[i].stored
+}
+
+// classBytes returns the size of the other events in the class of the given key. The caller must hold p.mu.
+func (p *pendingEvents) classBytes(key string) (size int) {
+	class, _ := path.Split(key)
+	for _, e := range p.events {
+		if e.Key != key && strings.HasPrefix(e.Key, class) {
+			size += len(e.Value)
+		}
+	}
+	return size
 }
 
 func (p *pendingEvents) list() []pendingEvent {
@@ -86,12 +106,17 @@ func (p *pendingEvents) list() []pendingEvent {
 	return slices.Clone(p.events)
 }
 
-// removeOldest removes the first event, which has been stored.
-func (p *pendingEvents) removeOldest() {
+// remove removes an event that has been stored, unless a newer version has replaced it meanwhile.
+func (p *pendingEvents) remove(event pendingEvent) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	close(p.events[0].stored)
-	p.events = p.events[1:]
+	p.events = slices.DeleteFunc(p.events, func(e pendingEvent) bool {
+		isStored := e.Key == event.Key && bytes.Equal(e.Value, event.Value)
+		if isStored {
+			close(e.stored)
+		}
+		return isStored
+	})
 	chans.Notify(p.save)
 }
 
@@ -147,7 +172,7 @@ func (c *Catalog) sendPending(ctx context.Context) error {
 					return nil
 				}
 			}
-			c.pending.removeOldest()
+			c.pending.remove(event)
 		}
 	}
 }
