@@ -166,6 +166,15 @@ func wantChallenge(t *testing.T, err error, text string) {
 	}
 }
 
+func TestActorOfTokenIsItsSubject(t *testing.T) {
+	s := newTokenService(t)
+	q := request(bearer(s.token(grant("team/app", []string{"push", "pull"}))), "team/app", auth.Write)
+	q.ConfirmAt = time.Now()
+	if actor, err := withTokens(t, s.keys()).Authorize(t.Context(), q); err != nil || actor.String() != "ci" {
+		t.Errorf("Authorize() = %v, %v; want ci", actor, err)
+	}
+}
+
 func TestTokenChallengeIncludesRealmAndScope(t *testing.T) {
 	p := withTokens(t, newTokenService(t).keys())
 	for action, scope := range map[auth.Action]string{
