@@ -59,6 +59,8 @@ func (o *Operator) Import(ctx context.Context, options imageapi.Import, r io.Rea
 	}
 
 	im := archive.Import{Options: options, Registry: o.deps.Hosted, Store: o.deps.Store, ParseName: o.parseImported}
+	var accepted []oci.Image
+	defer func() { o.recordFailedImport(ctx, accepted, err) }()
 	im.Check = func(names, manifests []oci.Image) (err error) {
 		for _, m := range manifests {
 			if err := o.follower.latest().plan.Blocks.check(m.Repository, m.Digest); err != nil {
@@ -73,10 +75,13 @@ func (o *Operator) Import(ctx context.Context, options imageapi.Import, r io.Rea
 			return err
 		}
 
-		if out.Replaced, err = o.replacements(ctx, names); err != nil || options.Replace {
-			return err
+		if out.Replaced, err = o.replacements(ctx, names); err == nil && !options.Replace {
+			err = checkReplacements(out.Replaced)
 		}
-		return checkReplacements(out.Replaced)
+		if err == nil {
+			accepted = names
+		}
+		return err
 	}
 
 	names, err := im.Run(ctx, r)
@@ -97,6 +102,17 @@ func (o *Operator) Import(ctx context.Context, options imageapi.Import, r io.Rea
 	out.Failed = failed
 	out.Truncated = len(listed) < len(names)
 	return out, nil
+}
+
+// recordFailedImport records an import that has failed after its images were accepted, if failure is not nil. Such an
+// import may leave manifests without the tags whose events would have recorded them.
+func (o *Operator) recordFailedImport(ctx context.Context, accepted []oci.Image, failure error) {
+	if failure == nil || len(accepted) == 0 {
+		return
+	}
+	e := audit.New(ctx, audit.Import, accepted...).Because(failure.Error())
+	e.Result = audit.Failed
+	o.deps.Catalog.Record(ctx, e)
 }
 
 // repair restores the content that the catalog lists from the archive r, and returns the restored images.

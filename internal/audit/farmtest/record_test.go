@@ -5,6 +5,7 @@ import (
 	"context"
 	"encoding/json"
 	"fmt"
+	"maps"
 	"net/http"
 	"os"
 	"path/filepath"
@@ -22,6 +23,7 @@ import (
 	"github.com/pullonce/pullonce/internal/imageapi"
 	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/node"
+	"github.com/pullonce/pullonce/test/simnet"
 	"github.com/pullonce/pullonce/test/testfarm"
 )
 
@@ -29,6 +31,8 @@ const (
 	adminToken = "0123456789abcdef"
 	app        = "farm.internal/team/app"
 )
+
+const collectInterval = 10 * time.Minute
 
 // A recorder runs a farm, and collects the events that its servers must have.
 type recorder struct {
@@ -51,6 +55,7 @@ func start(t *testing.T, servers, agents int) *recorder {
 		testfarm.WithRegistryTLS(c)
 		c.AdminListen = "127.0.0.1:5080"
 		c.AdminTokenFile = tokenFile
+		c.Hosted.CollectInterval = collectInterval
 		c.Hosted.Retention = []hosted.Rule{rule}
 	}})
 	return &recorder{Farm: f, t: t}
@@ -313,6 +318,49 @@ func (r *recorder) revoke(n *testfarm.Node, id string) {
 	_, err = n.Admin().RevokeNode(r.t.Context(), id, true)
 	testfarm.NoError(r.t, err)
 	r.expect("* on %s|node-revoke|*%s*||", n.Name(), id)
+}
+
+func TestScheduledRetentionIsRecorded(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		r := start(t, 1, 0)
+		builds := testfarm.HostedAt(t, r.Nodes[0], "ci/build")
+		old := builds.PushSmallImage(1, "1")
+		r.expect("*|push||%s:1@%s|", builds.Name, old.Digest)
+		builds.PushSmallImage(2, "2")
+		r.expect("*|push||%s:2@*|", builds.Name)
+
+		time.Sleep(3 * collectInterval)
+		r.expect("p2pd on node-0|expire||%s:1@%s|rule {match: ci/*, tags: *, keep_tags: 1}", builds.Name, old.Digest)
+		r.check(r.Nodes[0])
+	})
+}
+
+// The manifests of such an import can be pulled by digest.
+func TestInterruptedImportIsRecorded(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		r := start(t, 2, 0)
+		n := r.Nodes[0]
+		first, second := testfarm.RandomImage(t, 1, "amd64"), testfarm.RandomImage(t, 2, "amd64")
+		layout := testfarm.LayoutOf(t, first, "")
+		maps.Copy(layout, testfarm.LayoutOf(t, second, ""))
+		archive := layout.WithIndex(t, testfarm.NamedAs(first, app+":1"), testfarm.NamedAs(second, app+":2")).Tar(t)
+		r.Network.SetPath(n.Host, r.Nodes[1].Host, simnet.Path{Rate: 100_000})
+
+		ctx, cancel := context.WithCancel(t.Context())
+		go func() {
+			defer cancel()
+			h, path := testfarm.HostedAt(t, n, "team/app"), "/manifests/"+first.Digest.String()
+			for t.Context().Err() == nil && h.Do(http.MethodHead, path, nil).Status != http.StatusOK {
+				time.Sleep(5 * time.Millisecond)
+			}
+		}()
+		if _, err := n.Admin().ImportImages(ctx, imageapi.Import{}, bytes.NewReader(archive)); err == nil {
+			t.Error("the import ended before it was interrupted")
+		}
+
+		r.expect("* on node-0|import||%s:1@%s %[1]s:2@%[3]s|*", app, first.Digest, second.Digest)
+		r.check(r.Servers()...)
+	})
 }
 
 // A follower learns of a commit only with the next heartbeat, which can take more than a second.
