@@ -135,6 +135,7 @@ func TestWithoutUser(t *testing.T) {
 		"only user":  {`- {match: "*", who: bob, allow: read}`, ""},
 		"list":       {`- {match: "*", who: [alice, "bob", bobby], allow: read}`, "alice bobby"},
 		"block list": {"- match: '*'\n  who:\n  - bob\n  allow: read", ""},
+		"commented":  {"- match: '*'\n  who: # admins\n  - bob\n  allow: read", ""},
 		"list alias": {"- {match: '*', who: &a [al, bob], allow: read}\n- {match: '*', who: *a, allow: write}", "al"},
 		"name alias": {"- {match: '*', who: &a bob, allow: read}\n- {match: '*', who: [al, *a], allow: write}", "al"},
 	} {

@@ -66,6 +66,10 @@ func removeFromWho(n *yaml.Node, user string) {
 			n.Content[i] = &yaml.Node{Kind: yaml.SequenceNode, Style: yaml.FlowStyle, LineComment: child.LineComment}
 		case isWho:
 			child.Content = slices.DeleteFunc(child.Content, isUser)
+			if key := n.Content[i-1]; len(child.Content) == 0 && key.LineComment != "" {
+				// Otherwise, the YAML library writes "[]" on the next line without indenting it.
+				child.LineComment, key.LineComment = key.LineComment, ""
+			}
 		default:
 			removeFromWho(child, user)
 		}
