@@ -42,6 +42,18 @@ func TestRemovedTextSuggestsRepeatByDigest(t *testing.T) {
 	}
 }
 
+// The erased tag is forgotten, and may belong to the corrected image by the time that the hosts are reachable.
+func TestErasedTextSuggestsRepeatByDigest(t *testing.T) {
+	name := oci.Image{Repository: oci.Repository{Upstream: "farm.internal", Path: "web"}}
+	name.Digest = oci.FromBytes(oci.SHA256, nil)
+	for want, images := range map[string][]imageapi.Image{name.String(): {{Name: name}}, "--all-deleted": nil} {
+		r := imageapi.Result{Images: images, Erasure: &imageapi.Erasure{}, Failed: []imageapi.Host{{ID: "web-1"}}}
+		if got := erasedText(r); !strings.Contains(got, "  p2pctl image erase "+want+"\n") {
+			t.Errorf("erasedText() with an unreachable host = %q; want a command that erases %s", got, want)
+		}
+	}
+}
+
 // A printed command must move the tag that the containers use, or must not run as printed.
 func TestPullLineMovesTagOfContainers(t *testing.T) {
 	const local = "localhost:5000/"

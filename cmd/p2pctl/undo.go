@@ -92,9 +92,10 @@ With --all-deleted, the servers instead free the space of all deleted images.`,
 }
 
 func erasedText(r imageapi.Result) string {
-	what := "all deleted images"
+	what, argument := "all deleted images", "--all-deleted"
 	if len(r.Images) > 0 {
 		what = r.Images[0].Name.String()
+		argument = what // the digest, because the tag may belong to another image by then
 	}
 
 	text := fmt.Sprintf("erased %s\nThe servers have freed %s.\n", what, formatSize(r.Erasure.Bytes))
@@ -103,7 +104,8 @@ func erasedText(r imageapi.Result) string {
 			strings.Join(oci.Strings(shared), "\n  ") + "\n"
 	}
 	if len(r.Failed) > 0 {
-		text += "Some hosts may still have the data. When they are reachable, repeat this command.\n"
+		text += "Some hosts may still have the data. When they are reachable, run:\n  p2pctl image erase " +
+			argument + "\n"
 	}
 	return text + "Older backups still hold the data, and so do container engines that have pulled it.\n"
 }
