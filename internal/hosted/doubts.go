@@ -40,7 +40,7 @@ func (c Config) doubt(repository, tag string, unused []bool) (found *imageapi.Do
 			continue
 		}
 
-		name := fmt.Sprintf("rule %d (match: %s, tags: %s)", i+1, rule.Match, rule.Tags)
+		name := fmt.Sprint("rule ", i+1) // its pattern names private repositories, and anyone can read the status
 		hasTag, _ := path.Match(rule.Tags, tag)
 		isNear := i < applied && hasTag && resembles(strings.TrimSuffix(rule.Match.String(), "/*"), repository)
 		switch {

@@ -357,7 +357,7 @@ func TestDoubtsReportSuspiciousRules(t *testing.T) {
 				if c.want == "" && len(doubts) > 0 {
 					p.t.Errorf("Doubts() = %+v; want none", doubts)
 				}
-				if c.want != "" && (len(doubts) != 1 || !strings.Contains(doubts[0].Reason, ") "+c.want) ||
+				if c.want != "" && (len(doubts) != 1 || !strings.HasPrefix(doubts[0].Reason, "rule 1 "+c.want) ||
 					doubts[0].Likely != c.isLikely || doubts[0].Tags != 1) {
 					p.t.Errorf("Doubts() = %+v; want 1 tag with %q and Likely = %t", doubts, c.want, c.isLikely)
 				}

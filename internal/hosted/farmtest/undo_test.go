@@ -329,8 +329,9 @@ func TestStatusWarnsOfMisspelledRule(t *testing.T) {
 		app.PushSmallImage(19081, "v2")
 		collect(t, f.Nodes[0], false)
 
-		if got := testfarm.WarningsOf(t, f, adminapi.WarnRetention); !strings.Contains(got, "match: teams/*") {
-			t.Errorf("warnings = %s; want one about the rule for teams/*", got)
+		got := testfarm.WarningsOf(t, f, adminapi.WarnRetention)
+		if !strings.Contains(got, "rule 1 matches nothing") || strings.Contains(got, "team") {
+			t.Errorf("warnings = %s; want one about rule 1, without the name of a repository", got)
 		}
 		runCommand(t, f, imageapi.Restore, app.Name+":v1")
 		collect(t, f.Nodes[0], false)
