@@ -20,6 +20,8 @@ const (
 	deletedTagKeys = "deleted-tag/"
 	// partsPerSetting keeps a deletion within the size limit of a setting, even with the largest annotations.
 	partsPerSetting = 160
+	// maxKeptTypeBytes does the same for the artifact type. A valid one has at most 255 bytes (RFC 6838).
+	maxKeptTypeBytes = 1024
 	// sameOperation is how long before a manifest its tags, platforms, layers and signatures may have been deleted, and
 	// still be restored with it. Clients delete these one request at a time.
 	sameOperation = 10 * time.Minute

@@ -390,3 +390,12 @@ func TestRestoreAndEraseAreRecorded(t *testing.T) {
 		}
 	})
 }
+
+func TestRestoreOfManifestWithLongArtifactType(t *testing.T) {
+	withRepository(t, func(p *repository) {
+		name := strings.Repeat("a", 70_000)
+		p.push(name, "v1")
+		p.must(p.r.DeleteManifest(p.t.Context(), app, p.named[name].Digest))
+		p.must(p.restore(tagged("v1")))
+	})
+}

@@ -97,6 +97,9 @@ func (r *Registry) record(v catalog.View, rm removal) (actions []catalog.Action)
 
 		one := deletion{Time: now, Cause: rm.cause, repository: rm.repo.Path, digest: d}
 		one.Manifest = &deletedDetails{m.Descriptor, m.Subject, m.Annotations, g.byDigest[d].Index}
+		if len(m.Descriptor.ArtifactType) > maxKeptTypeBytes {
+			one.Manifest.Descriptor.ArtifactType = ""
+		}
 		if one.Freed = rm.isFinal; one.Freed {
 			one.Manifest.Annotations = nil
 		}
