@@ -126,7 +126,12 @@ func (t *trash) withLiveContent() *graph {
 		}
 	}
 
-	g := graphOf(t.repo, append(live.manifests, manifestsOf(slices.Collect(maps.Values(t.deletions)))...), tags)
+	deleted := manifestsOf(slices.Collect(maps.Values(t.deletions)))
+	for _, m := range deleted { // a part that was deleted long before its manifest still has its own deletion
+		m.Blobs = append(m.Blobs, t.deletions[m.Descriptor.Digest].parts(state.PartAbsent)...)
+	}
+
+	g := graphOf(t.repo, append(live.manifests, deleted...), tags)
 	if _, isImport := oci.ImportedAt(t.repo.Path); !isImport { // a pin may refer to the same image at the upstream
 		g.pins = live.pins
 	}

@@ -391,6 +391,28 @@ func TestRestoreAndEraseAreRecorded(t *testing.T) {
 	})
 }
 
+// A client may delete the layer with a secret, or its platform, long before the operator erases the image.
+func TestEraseIncludesPartsDeletedEarlier(t *testing.T) {
+	withRepository(t, func(p *repository) {
+		p.pushSigned("v1", "v1")
+		p.must(p.r.DeleteBlob(p.t.Context(), app, p.config.Digest))
+		p.must(p.r.DeleteManifest(p.t.Context(), app, p.named["v1.arm"].Digest))
+		time.Sleep(11 * time.Minute)
+		p.discard(tagged("v1"))
+
+		_, err := p.r.Erase(p.t.Context(), p.image("v1"))
+		p.must(err)
+		_, err = p.r.RemoveFreed(p.t.Context())
+		p.must(err)
+		p.checkDeleted("")
+		for _, part := range []oci.Descriptor{p.config, p.named["v1.arm"]} {
+			if _, err := p.f.store.Stat(part.Digest); !errors.Is(err, oci.ErrNotFound) {
+				p.t.Errorf("Stat of an erased %s = %v; want ErrNotFound", part.MediaType, err)
+			}
+		}
+	})
+}
+
 func TestRestoreOfManifestWithLongArtifactType(t *testing.T) {
 	withRepository(t, func(p *repository) {
 		name := strings.Repeat("a", 70_000)
