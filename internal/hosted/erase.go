@@ -15,7 +15,9 @@ import (
 
 // Identify returns image with the digest that its tag has now, or had when it was deleted. Erasing cannot be undone, so
 // Identify returns imageapi.ErrRefused if there are several. isLive reports whether the repository has the manifest.
-// Identify must be called on the catalog leader.
+//
+// The caller must delete a live image before Erase, so Identify also returns imageapi.ErrRefused if it is part of
+// another image, deleted or not. Identify must be called on the catalog leader.
 func (r *Registry) Identify(ctx context.Context, image oci.Image) (_ oci.Image, isLive bool, _ error) {
 	v, err := r.catalog.Content(ctx)
 	if err != nil {
@@ -23,12 +25,23 @@ func (r *Registry) Identify(ctx context.Context, image oci.Image) (_ oci.Image, 
 	}
 
 	t := r.trashOf(v, r.StorageOf(image.Repository).Path)
+	if image, err = t.identify(image); err != nil || !t.isLive(image.Digest) {
+		return image, false, err
+	}
+	if g := t.erasureOf(image); g.isPart[image.Digest] {
+		err = g.checkNotKept(image)
+	}
+	return image, true, err
+}
+
+// identify returns image with a digest instead of its tag.
+func (t *trash) identify(image oci.Image) (oci.Image, error) {
 	if image.Tag == "" {
-		return image, t.isLive(image.Digest), nil
+		return image, nil
 	}
 
 	var digests []oci.Digest
-	if tag, ok := v.Tag(t.repo.Path, image.Tag); ok && matches(image, tag) {
+	if tag, ok := t.v.Tag(t.repo.Path, image.Tag); ok && matches(image, tag) {
 		digests = append(digests, tag.Digest)
 	}
 	for _, tag := range t.tags {
@@ -39,11 +52,11 @@ func (r *Registry) Identify(ctx context.Context, image oci.Image) (_ oci.Image, 
 
 	switch len(digests) {
 	case 0:
-		return image, false, errNotErasable(image)
+		return image, errNotErasable(image)
 	case 1:
-		return image.At(digests[0]).ByDigest(), t.isLive(digests[0]), nil
+		return image.At(digests[0]).ByDigest(), nil
 	}
-	return image, false, fmt.Errorf("%w: %s has had %d images: specify one of the digests %s",
+	return image, fmt.Errorf("%w: %s has had %d images: specify one of the digests %s",
 		imageapi.ErrRefused, image, len(digests), digests)
 }
 
@@ -77,11 +90,9 @@ func (r *Registry) Erase(ctx context.Context, image oci.Image) (parts []oci.Dige
 			return nil, errNotErasable(image)
 		}
 
-		g := t.withLiveContent()
-		g.keepAllBut(image)
-		g.keepFormerImages(image.Digest, readPushes(slices.Collect(v.Settings(pushKeyPrefix(t.repo.Path), ""))))
-		if reason := g.kept[image.Digest]; reason != "" && isRestorable {
-			return nil, fmt.Errorf("%w: %s: %s", imageapi.ErrRefused, image, reason)
+		g := t.erasureOf(image)
+		if err := g.checkNotKept(image); err != nil && isRestorable {
+			return nil, err
 		}
 
 		// Delete the leftovers like any other manifest, because a deletion also tells servers what they may remove.
@@ -114,6 +125,15 @@ func (r *Registry) Erase(ctx context.Context, image oci.Image) (parts []oci.Dige
 		return withEvent(append(r.undoably(v, rm), actions...), audit.New(ctx, audit.Erase, image)), nil
 	})
 	return parts, err
+}
+
+// erasureOf returns the graph of the live and deleted content, in which everything is kept that outlasts the erasure of
+// image.
+func (t *trash) erasureOf(image oci.Image) *graph {
+	g := t.withLiveContent()
+	g.keepAllBut(image)
+	g.keepFormerImages(image.Digest, readPushes(slices.Collect(t.v.Settings(pushKeyPrefix(t.repo.Path), ""))))
+	return g
 }
 
 // withLiveContent returns the graph of the repository as if the deleted manifests and signature tags were still there.

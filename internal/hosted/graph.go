@@ -2,6 +2,7 @@ package hosted
 
 import (
 	"cmp"
+	"fmt"
 	"maps"
 	"math"
 	"slices"
@@ -166,6 +167,14 @@ func (g *graph) keepPinned() {
 	for tag, d := range g.pins { // a pin can exist without its tag
 		g.keep(d, "pinned as "+tag)
 	}
+}
+
+// checkNotKept returns imageapi.ErrRefused, with the reason, if image's manifest is retained.
+func (g *graph) checkNotKept(image oci.Image) error {
+	if reason := g.kept[image.Digest]; reason != "" {
+		return fmt.Errorf("%w: %s: %s", imageapi.ErrRefused, image, reason)
+	}
+	return nil
 }
 
 // markReachable adds d and, recursively, all its parts to seen.

@@ -96,10 +96,10 @@ func (r *Registry) Remove(ctx context.Context, image oci.Image) (removed []oci.I
 			removed = append(removed, tag)
 		}
 
-		if reason := g.kept[image.Digest]; reason == "" {
+		if err := g.checkNotKept(image); err == nil {
 			removed = append(removed, image.ByDigest())
 		} else if image.Tag == "" {
-			return nil, fmt.Errorf("%w: %s: %s", imageapi.ErrRefused, image, reason)
+			return nil, err
 		}
 
 		return r.undoably(v, g.removal(imageapi.ByOperator, tags)), nil

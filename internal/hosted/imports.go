@@ -132,8 +132,8 @@ func (r *Registry) RemoveImport(ctx context.Context, image oci.Image) (removed [
 		}
 
 		g.keepOtherImports(named)
-		if reason := g.kept[image.Digest]; image.Tag == "" && reason != "" {
-			return nil, fmt.Errorf("%w: %s: %s", imageapi.ErrRefused, image, reason)
+		if err := g.checkNotKept(image); err != nil && image.Tag == "" {
+			return nil, err
 		}
 
 		removed = g.removedNames(image.Repository, named)

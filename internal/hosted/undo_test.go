@@ -413,6 +413,21 @@ func TestEraseIncludesPartsDeletedEarlier(t *testing.T) {
 	})
 }
 
+// The caller deletes a live image after Identify, so Erase would reject it too late.
+func TestIdentifyRejectsLivePlatformOfDeletedImage(t *testing.T) {
+	withRepository(t, func(p *repository) {
+		p.pushSigned("v1", "v1")
+		p.push("v1.arm", "arm")
+		p.discard(tagged("v1"))
+
+		for _, image := range []oci.Image{tagged("arm"), p.image("v1.arm")} {
+			if _, _, err := p.r.Identify(p.t.Context(), image); !errors.Is(err, imageapi.ErrRefused) {
+				p.t.Errorf("Identify(%s) = %v; want ErrRefused", image, err)
+			}
+		}
+	})
+}
+
 func TestRestoreOfManifestWithLongArtifactType(t *testing.T) {
 	withRepository(t, func(p *repository) {
 		name := strings.Repeat("a", 70_000)
