@@ -215,15 +215,20 @@ func (r *Registry) oldestFirst(v catalog.View) (groups [][]*deletion) {
 	return append(useless, groups...)
 }
 
-// expiredDeletions returns the actions that forget the deletions that are older than Config.UndoPeriod, and the blobs
-// that no other deletion keeps.
+// expiredDeletions returns the actions that end the deletions that are older than Config.UndoPeriod, and the blobs that
+// no other deletion keeps. A deletion is freed first, and forgotten by the next collection, so that MakeRoom can still
+// find its blobs on a server that has missed this one.
 func (r *Registry) expiredDeletions(v catalog.View) (actions []catalog.Action, blobs map[oci.Digest]int64) {
 	var expired, kept []*deletion
 	for _, d := range readDeletions(v, state.DeletedKeys) {
-		if r.cfg.hasExpired(d.Time) {
+		switch isExpired := r.cfg.hasExpired(d.Time); {
+		case isExpired && d.Freed:
 			expired = append(expired, d)
 			actions = append(actions, forget(d.stored...)...)
-		} else if !d.Freed {
+		case isExpired:
+			expired = append(expired, d)
+			actions = append(actions, d.free()...)
+		case !d.Freed:
 			kept = append(kept, d)
 		}
 	}

@@ -122,6 +122,7 @@ func TestRestoreUndoesRetentionUntilExpiry(t *testing.T) {
 		if _, err := p.f.store.Stat(first.Digest); !errors.Is(err, oci.ErrNotFound) {
 			p.t.Errorf("Stat of a deleted blob after the undo period = %v; want ErrNotFound", err)
 		}
+		p.pruneAfter(0)
 		for _, keys := range []string{"deleted", "restored/"} {
 			if left := slices.Collect(p.f.Local().Settings(keys, "")); len(left) > 0 {
 				p.t.Errorf("%d settings remain, such as %s; want none", len(left), left[0].Key)
@@ -434,5 +435,20 @@ func TestRestoreOfManifestWithLongArtifactType(t *testing.T) {
 		p.push(name, "v1")
 		p.must(p.r.DeleteManifest(p.t.Context(), app, p.named[name].Digest))
 		p.must(p.restore(tagged("v1")))
+	})
+}
+
+// A server may miss the collection that ends a deletion, because it is down or has just started.
+func TestExpiredDeletionStaysFreeable(t *testing.T) {
+	withRepository(t, func(p *repository) {
+		p.push("v1", "v1")
+		p.discard(tagged("v1"))
+		time.Sleep(undoPeriod)
+		p.must(p.r.StoreBlob(p.t.Context(), p.config.Digest, p.config.Size, strings.NewReader("config")))
+
+		p.pruneAfter(0) // spares the blob that was just used
+		if got := p.r.FreeableBytes(); got != p.config.Size {
+			p.t.Errorf("FreeableBytes() = %d; want the %d bytes that the collection has left", got, p.config.Size)
+		}
 	})
 }
