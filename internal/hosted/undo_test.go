@@ -122,6 +122,7 @@ func TestRestoreUndoesRetentionUntilExpiry(t *testing.T) {
 		if _, err := p.f.store.Stat(first.Digest); !errors.Is(err, oci.ErrNotFound) {
 			p.t.Errorf("Stat of a deleted blob after the undo period = %v; want ErrNotFound", err)
 		}
+		p.pruneAfter(0)
 		for _, keys := range []string{"deleted", "restored/"} {
 			if left := slices.Collect(p.f.Local().Settings(keys, "")); len(left) > 0 {
 				p.t.Errorf("%d settings remain, such as %s; want none", len(left), left[0].Key)
@@ -357,7 +358,7 @@ func TestDoubtsReportSuspiciousRules(t *testing.T) {
 				if c.want == "" && len(doubts) > 0 {
 					p.t.Errorf("Doubts() = %+v; want none", doubts)
 				}
-				if c.want != "" && (len(doubts) != 1 || !strings.Contains(doubts[0].Reason, ") "+c.want) ||
+				if c.want != "" && (len(doubts) != 1 || !strings.HasPrefix(doubts[0].Reason, "rule 1 "+c.want) ||
 					doubts[0].Likely != c.isLikely || doubts[0].Tags != 1) {
 					p.t.Errorf("Doubts() = %+v; want 1 tag with %q and Likely = %t", doubts, c.want, c.isLikely)
 				}
@@ -387,6 +388,67 @@ func TestRestoreAndEraseAreRecorded(t *testing.T) {
 			if len(events) != 1 || events[0].Actor.LocalUser != "alice" || events[0].Images[0] != p.image("v1") {
 				p.t.Errorf("%s events = %+v; want one by alice for v1", action, events)
 			}
+		}
+	})
+}
+
+// A client may delete the layer with a secret, or its platform, long before the operator erases the image.
+func TestEraseIncludesPartsDeletedEarlier(t *testing.T) {
+	withRepository(t, func(p *repository) {
+		p.pushSigned("v1", "v1")
+		p.must(p.r.DeleteBlob(p.t.Context(), app, p.config.Digest))
+		p.must(p.r.DeleteManifest(p.t.Context(), app, p.named["v1.arm"].Digest))
+		time.Sleep(11 * time.Minute)
+		p.discard(tagged("v1"))
+
+		_, err := p.r.Erase(p.t.Context(), p.image("v1"))
+		p.must(err)
+		_, err = p.r.RemoveFreed(p.t.Context())
+		p.must(err)
+		p.checkDeleted("")
+		for _, part := range []oci.Descriptor{p.config, p.named["v1.arm"]} {
+			if _, err := p.f.store.Stat(part.Digest); !errors.Is(err, oci.ErrNotFound) {
+				p.t.Errorf("Stat of an erased %s = %v; want ErrNotFound", part.MediaType, err)
+			}
+		}
+	})
+}
+
+// The caller deletes a live image after Identify, so Erase would reject it too late.
+func TestIdentifyRejectsLivePlatformOfDeletedImage(t *testing.T) {
+	withRepository(t, func(p *repository) {
+		p.pushSigned("v1", "v1")
+		p.push("v1.arm", "arm")
+		p.discard(tagged("v1"))
+
+		for _, image := range []oci.Image{tagged("arm"), p.image("v1.arm")} {
+			if _, _, err := p.r.Identify(p.t.Context(), image); !errors.Is(err, imageapi.ErrRefused) {
+				p.t.Errorf("Identify(%s) = %v; want ErrRefused", image, err)
+			}
+		}
+	})
+}
+
+func TestRestoreOfManifestWithLongArtifactType(t *testing.T) {
+	withRepository(t, func(p *repository) {
+		name := strings.Repeat("a", 70_000)
+		p.push(name, "v1")
+		p.must(p.r.DeleteManifest(p.t.Context(), app, p.named[name].Digest))
+		p.must(p.restore(tagged("v1")))
+	})
+}
+
+// A server may miss the collection that ends a deletion, because it is down or has just started.
+func TestExpiredDeletionStaysFreeable(t *testing.T) {
+	withRepository(t, func(p *repository) {
+		p.push("v1", "v1")
+		p.discard(tagged("v1"))
+		time.Sleep(undoPeriod)
+		p.must(p.r.StoreBlob(p.t.Context(), p.config.Digest, p.config.Size, strings.NewReader("config")))
+
+		p.pruneAfter(0) // spares the blob that was just used
+		if got := p.r.FreeableBytes(); got != p.config.Size {
+			p.t.Errorf("FreeableBytes() = %d; want the %d bytes that the collection has left", got, p.config.Size)
 		}
 	})
 }
