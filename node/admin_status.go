@@ -179,7 +179,7 @@ func (n *Node) hostedAlarms() []string {
 	}
 
 	if n.server && n.catalog.Status().Leader == n.id {
-		if err := n.hosted.CheckRules(n.catalog.Local()); err != nil {
+		if err := n.hosted.RuleAlarm(n.catalog.Local()); err != nil {
 			alarms = append(alarms, err.Error())
 		}
 	}

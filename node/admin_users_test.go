@@ -17,7 +17,8 @@ func TestRestoreKeepsUsersAndPermissions(t *testing.T) {
 	backend := adminBackend{runNode(t)}
 	const hash = "$2a$04$Xq3vTn8sWb5yKd1mRf7uJeL/NiuSDWo6monfgkcub8.e1LdZp/KR6"
 	const permissions = "rules: [{match: farm.internal/team/*, who: alice, allow: read}]\n"
-	if err := backend.SetUsers(t.Context(), []byte("alice:"+hash+"\nbob:"+hash+"\n")); err != nil {
+	htpasswd := []byte("alice:" + hash + "\nbob:" + hash + "\n")
+	if err := backend.SetUsers(t.Context(), htpasswd, adminapi.UserOptions{}); err != nil {
 		t.Fatal(err)
 	}
 	if err := backend.SetPermissions(t.Context(), []byte(permissions)); err != nil {

@@ -14,6 +14,7 @@ import (
 
 	"golang.org/x/crypto/bcrypt"
 
+	"github.com/pullonce/pullonce/internal/admin/adminapi"
 	"github.com/pullonce/pullonce/internal/imageapi"
 	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/internal/rollout/archive"
@@ -124,7 +125,7 @@ func FuzzDeployRequests(f *testing.F) {
 
 	pinned, pinErr := admin.RunImageCommand(ctx, imageapi.SetPin, imageapi.Request{Images: []string{rival}})
 	hash, hashErr := bcrypt.GenerateFromPassword([]byte("secret"), bcrypt.MinCost)
-	usersErr := admin.SetUsers(ctx, fmt.Appendf(nil, "ci:%s\n", hash))
+	usersErr := admin.SetUsers(ctx, fmt.Appendf(nil, "ci:%s\n", hash), adminapi.UserOptions{})
 	permErr := admin.SetPermissions(ctx, []byte("rules: [{match: farm.internal/team/*, who: ci, allow: deploy}]"))
 	if err := errors.Join(pinErr, hashErr, usersErr, permErr); err != nil {
 		f.Fatal(err)

@@ -640,6 +640,9 @@ func TestRetentionRejectsMisspelledRule(t *testing.T) {
 				if !errors.Is(err, imageapi.ErrRefused) || !strings.Contains(err.Error(), "rule 1 ") {
 					t.Errorf("Retain() = %v; want ErrRefused for rule 1", err)
 				}
+				if alarm := r.RuleAlarm(f.Local()); alarm == nil || strings.Contains(alarm.Error(), "team/app") {
+					t.Errorf("RuleAlarm() = %v; want an alarm that names no image", alarm)
+				}
 				p.checkManifests("nightly nightly.1 v1.0 v20.0")
 			})
 		})

@@ -26,6 +26,15 @@ func (c Config) RulesHash() uint32 {
 // CheckRules returns an error if applying this server's retention rules to v could remove images that the operator
 // meant to keep, because a live server has other rules or a rule appears to be misspelled.
 func (r *Registry) CheckRules(v catalog.View) error {
+	return r.checkRules(v, func(image string) string { return image })
+}
+
+// RuleAlarm is like CheckRules, but its error names no image, so that any user may see it.
+func (r *Registry) RuleAlarm(v catalog.View) error {
+	return r.checkRules(v, func(string) string { return "one (see p2pctl image prune --dry-run)" })
+}
+
+func (r *Registry) checkRules(v catalog.View, describe func(image string) string) error {
 	if err := r.checkServersAgree(); err != nil {
 		return err
 	}
@@ -34,7 +43,7 @@ func (r *Registry) CheckRules(v catalog.View) error {
 		if image := r.cfg.missedBy(i, v); image != "" {
 			return fmt.Errorf("hosted.retention is suspended, because rule %d matches no tag but resembles %s, "+
 				"which a later rule may remove: write team/* for the repositories below team, and * instead of .*",
-				i+1, image)
+				i+1, describe(image))
 		}
 	}
 	return nil
