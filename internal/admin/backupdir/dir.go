@@ -34,7 +34,7 @@ import (
 )
 
 const (
-	backupsDir = "pullonce-backups" // also identifies a directory as ours
+	backupsDir = "pullonce-backups"
 	lockFile   = backupsDir + "/lock"
 	tempDir    = backupsDir + "/tmp"
 
@@ -99,13 +99,8 @@ func Create(ctx context.Context, dir string, notify func(reason string)) (*Dir, 
 
 // claim marks an empty directory as a backup directory, and makes it private.
 func (d *Dir) claim() error {
-	names, err := d.names(".")
-	if err != nil {
+	if err := d.checkOwn(); err != nil {
 		return err
-	}
-	isForeign := func(name string) bool { return name != "lost+found" }
-	if !slices.Contains(names, backupsDir) && slices.ContainsFunc(names, isForeign) {
-		return fmt.Errorf("%s is not empty and holds no backups: choose an empty or new directory", d.root.Name())
 	}
 
 	info, err := d.root.Stat(".")
@@ -116,6 +111,26 @@ func (d *Dir) claim() error {
 		return fmt.Errorf("make %s private: %w", d.root.Name(), err)
 	}
 	return d.root.MkdirAll(backupsDir, 0o700)
+}
+
+// checkOwn returns an error unless the directory is empty, or has a lock file or a backup. backupsDir alone proves
+// nothing, because an operator may choose that name for the backup directory itself.
+func (d *Dir) checkOwn() error {
+	outer, err := d.names(".") // first, because a concurrent run creates the lock file before any other
+	if err != nil {
+		return err
+	}
+	inner, err := d.names(backupsDir)
+	if err != nil {
+		return err
+	}
+
+	isForeign := func(name string) bool { return name != "lost+found" && name != backupsDir }
+	isEmpty := len(inner) == 0 && !slices.ContainsFunc(outer, isForeign)
+	if isEmpty || slices.Contains(inner, path.Base(lockFile)) || len(numbersIn(inner)) > 0 {
+		return nil
+	}
+	return fmt.Errorf("%s is not empty and holds no backups: choose an empty or new directory", d.root.Name())
 }
 
 func (d *Dir) acquire(ctx context.Context, how int) error {
@@ -142,15 +157,19 @@ func (d *Dir) Close() error {
 }
 
 // Numbers returns the numbers of the backups, oldest first.
-func (d *Dir) Numbers() (numbers []int, _ error) {
+func (d *Dir) Numbers() ([]int, error) {
 	names, err := d.names(backupsDir)
+	return numbersIn(names), err
+}
+
+func numbersIn(names []string) (numbers []int) {
 	for _, name := range names {
 		if n, err := strconv.Atoi(name); err == nil && n > 0 && name == strconv.Itoa(n) {
 			numbers = append(numbers, n)
 		}
 	}
 	slices.Sort(numbers)
-	return numbers, err
+	return numbers
 }
 
 // Record returns the record of a backup.
