@@ -41,7 +41,7 @@ DIR is an OCI image layout that only its owner can read. Only the blobs that DIR
 copied. An interrupted run leaves the earlier backups intact.
 
 Blocked images are skipped and listed. If an image is lost, the command saves all others,
-lists it, and exits with code 3.`,
+lists it, keeps the last complete backup, and exits with code 3.`,
 		Args: func(cmd *cobra.Command, args []string) error {
 			if o.scheduled {
 				return cobra.NoArgs(cmd, args)

@@ -42,8 +42,9 @@ type Saved struct {
 	CopiedBytes int64 `json:"copied_bytes"`
 }
 
-// BackUp adds a backup to a directory from Create, and then deletes all but the newest keep backups. Unless images are
-// missing, it records the success in the farm's catalog. If Saved.Number is set, the backup exists even after an error.
+// BackUp adds a backup to a directory from Create, and then deletes all but the newest keep backups and the last
+// complete one. Unless images are missing, it records the success in the farm's catalog. If Saved.Number is set, the
+// backup exists even after an error.
 //
 // The blobs of a failed run are kept for the next run, unless they have filled the disk.
 func (d *Dir) BackUp(ctx context.Context, from Source, keep int) (Saved, error) {
@@ -248,8 +249,7 @@ func (w *writer) finish(records map[int]*imageapi.BackupRecord, keep int) error 
 		return err
 	}
 
-	numbers := slices.Sorted(maps.Keys(records))
-	for _, n := range numbers[:max(0, len(numbers)-keep)] {
+	for _, n := range outdated(records, keep) {
 		if err := w.root.Rename(dirOf(n), fmt.Sprint(tempDir, "/old-", n)); err != nil {
 			return err
 		}
@@ -260,6 +260,18 @@ func (w *writer) finish(records map[int]*imageapi.BackupRecord, keep int) error 
 	}
 
 	return errors.Join(w.deleteUnlisted(w.have, records), w.root.RemoveAll(tempDir))
+}
+
+// outdated returns the numbers of all backups but the newest keep, and the last one from which no image is missing.
+func outdated(records map[int]*imageapi.BackupRecord, keep int) []int {
+	numbers := slices.Sorted(maps.Keys(records))
+	lastComplete := 0
+	for _, n := range numbers {
+		if r := records[n]; r != nil && len(r.Missing) == 0 {
+			lastComplete = n
+		}
+	}
+	return slices.DeleteFunc(numbers[:max(0, len(numbers)-keep)], func(n int) bool { return n == lastComplete })
 }
 
 // deleteUnlisted deletes the given blobs unless a record lists them. It deletes nothing if a record is nil.

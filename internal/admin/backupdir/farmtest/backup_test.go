@@ -242,6 +242,33 @@ func TestBackUpSkipsBlockedAndReportsLostImages(t *testing.T) {
 	})
 }
 
+func TestIncompleteBackupsKeepLastCompleteOne(t *testing.T) {
+	inSite(t, 1, 0, func(t *testing.T, s *site) {
+		want := func(want ...int) {
+			t.Helper()
+			if got, err := s.dir.Numbers(); err != nil || !slices.Equal(got, want) {
+				t.Errorf("Numbers() = %v, %v; want %v", got, err, want)
+			}
+		}
+
+		old := s.repo().PushImage("latest", 1, 2048).Digest.String()
+		s.backUp(s.server())
+		s.backUp(s.server())
+
+		lost := s.repo().PushImage("latest", 2, 2048)
+		s.repo().Want(http.StatusAccepted, http.MethodDelete, "/manifests/"+old, nil)
+		testfarm.NoError(t, os.Remove(testfarm.BlobFile(s.Nodes[0], oci.MustDigest(lost.Blobs()[0].Digest.String()))))
+		for range keep + 1 {
+			s.backUp(s.server())
+		}
+		want(2, 4, 5)
+
+		s.repo().Want(http.StatusAccepted, http.MethodDelete, "/manifests/"+lost.Digest.String(), nil)
+		s.backUp(s.server())
+		want(5, 6)
+	})
+}
+
 // The timer of a reinstalled server must not displace the backups that are needed to recover its farm.
 func TestBackUpRejectsUnrelatedFarm(t *testing.T) {
 	inSite(t, 1, 0, func(t *testing.T, s *site) {
