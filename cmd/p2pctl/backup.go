@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"os/exec"
+	"slices"
 	"strings"
 	"time"
 
@@ -79,8 +80,12 @@ type savedBackup struct {
 	backupdir.Saved
 }
 
-// backUp adds a backup to dir. It returns errDegraded if the backup lacks an image that is not blocked.
 func (a *app) backUp(ctx context.Context, dir string, keep int) error {
+	return a.writeBackupDir(ctx, dir, func(d *backupdir.Dir) error { return a.addBackup(ctx, d, dir, keep) })
+}
+
+// writeBackupDir calls write while no other process uses dir.
+func (a *app) writeBackupDir(ctx context.Context, dir string, write func(*backupdir.Dir) error) error {
 	if err := a.client.RequireSocket(); err != nil {
 		return err
 	}
@@ -89,7 +94,12 @@ func (a *app) backUp(ctx context.Context, dir string, keep int) error {
 		return fmt.Errorf("back up: %w", err)
 	}
 	defer func() { _ = d.Close() }()
+	return write(d)
+}
 
+// addBackup adds a backup to d, whose path is dir. It returns errDegraded if the backup lacks an image that is not
+// blocked.
+func (a *app) addBackup(ctx context.Context, d *backupdir.Dir, dir string, keep int) error {
 	stop := a.progress("saving", nil)
 	saved, err := d.BackUp(ctx, a.client, keep)
 	stop()
@@ -149,28 +159,30 @@ func (a *app) backUpAsConfigured(ctx context.Context, keep int) error {
 // by the age of the latest one, so that restarts neither delay a backup nor displace older ones.
 func (a *app) backUpRepeatedly(ctx context.Context, dir string, o backupOptions) {
 	for wait := time.Duration(0); sleep.For(ctx, wait) == nil; {
-		if wait = o.every - a.latestBackupAge(ctx, dir, o.every); wait > 0 {
-			continue
-		}
-
 		wait = min(o.every, backupRetryDelay)
-		if err := a.backUp(ctx, dir, o.keep); err != nil && !errors.Is(err, errDegraded) && ctx.Err() == nil {
+		err := a.writeBackupDir(ctx, dir, func(d *backupdir.Dir) error {
+			// Check while holding the lock, because several servers may share the directory.
+			if left := o.every - time.Since(latestBackupTime(d)).Abs(); left > 0 {
+				wait = left
+				return nil
+			}
+			return a.addBackup(ctx, d, dir, o.keep)
+		})
+		if err != nil && !errors.Is(err, errDegraded) && ctx.Err() == nil {
 			a.inform("%v", err)
 		}
 	}
 }
 
-// latestBackupAge returns the age of the latest backup in dir, or unknown if there is no readable backup.
-func (a *app) latestBackupAge(ctx context.Context, dir string, unknown time.Duration) time.Duration {
-	d, number, err := a.openBackupDir(ctx, dir, 0)
-	if err != nil {
-		return unknown
+// latestBackupTime returns the time of the latest backup, or the zero time if there is none or it is unreadable.
+func latestBackupTime(d *backupdir.Dir) time.Time {
+	numbers, err := d.Numbers()
+	if err != nil || len(numbers) == 0 {
+		return time.Time{}
 	}
-	defer func() { _ = d.Close() }()
-
-	record, err := d.Record(number)
+	record, err := d.Record(slices.Max(numbers))
 	if err != nil {
-		return unknown
+		return time.Time{}
 	}
-	return time.Since(record.Time).Abs()
+	return record.Time
 }
