@@ -17,11 +17,11 @@ func newBackupDir(stdout io.Writer) *cobra.Command {
 		Args:   cobra.NoArgs,
 		Hidden: true,
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			loaded, err := load(cmd)
+			dir, err := config.BackupDir(config.FromProcess().FromFlags(cmd.Flags()))
 			if err != nil {
 				return err
 			}
-			_, err = io.WriteString(stdout, loaded.Node.BackupDir)
+			_, err = io.WriteString(stdout, dir)
 			return err
 		},
 	}

@@ -69,6 +69,12 @@ func RegistryAddresses(s Sources) ([]string, error) {
 	return addresses, l.problems.err()
 }
 
+// BackupDir returns the value of backup.dir. Like RegistryAddresses, it only parses the configuration.
+func BackupDir(s Sources) (string, error) {
+	l := read(s)
+	return l.settings.Node.BackupDir, l.problems.err()
+}
+
 // read returns a loader with the file, environment and flags applied on top of the defaults.
 func read(s Sources) *loader {
 	host := make(map[string]string)
