@@ -1,6 +1,7 @@
 package farmtest
 
 import (
+	"net/http"
 	"os"
 	"slices"
 	"strings"
@@ -9,6 +10,7 @@ import (
 
 	"github.com/pullonce/pullonce/internal/admin/adminapi"
 	"github.com/pullonce/pullonce/internal/audit"
+	"github.com/pullonce/pullonce/internal/imageapi"
 	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/test/testfarm"
 )
@@ -110,6 +112,44 @@ func TestRestoreOnlyRepairsWorkingFarm(t *testing.T) {
 		s.repo().PushImage("own", 4, 2048)
 		if r := s.restore(1); r.Catalog != nil || !r.Unrelated {
 			t.Errorf("Restore() into another farm = %+v; want its unrelated catalog kept", r)
+		}
+	})
+}
+
+func TestRestoreDoesNotResurrectDeletedImages(t *testing.T) {
+	inSite(t, 1, 0, func(t *testing.T, s *site) {
+		run := func(c imageapi.Command, tag string) {
+			testfarm.RunImageCommand(t, s.Farm, c, app+":"+tag, imageapi.Request{})
+		}
+		s.repo().PushImage("live", 1, 2048)
+		deleted := s.repo().PushImage("deleted", 2, 2048).Blobs()[0].Digest.String()
+		erased := s.repo().PushImage("erased", 3, 2048).Blobs()[0].Digest.String()
+		s.backUp(s.server())
+		run(imageapi.Remove, "deleted")
+		run(imageapi.Erase, "erased")
+		s.backUp(s.server())
+
+		restore := func(number int) {
+			t.Helper()
+			if r := s.restore(number); r.Images != 1 || len(r.Lost) > 0 {
+				t.Errorf("Restore(%d) = %+v; want 1 image, and none lost", number, r)
+			}
+			s.wantPulls("live")
+			s.repo().Want(http.StatusNotFound, http.MethodGet, "/blobs/"+deleted, nil)
+			if _, err := os.Stat(testfarm.BlobFile(s.Nodes[0], oci.MustDigest(erased))); err == nil {
+				t.Errorf("Restore(%d) stored the erased blob", number)
+			}
+		}
+
+		restore(1)
+		run(imageapi.Restore, "deleted")
+		s.wantPulls("deleted")
+
+		s.Farm = startFarm(t, 1, 0, 2)
+		restore(2)
+		time.Sleep(time.Minute)
+		if lost := testfarm.HostedOf(t, s.Nodes[0]).Lost; lost > 0 {
+			t.Errorf("status reports %d lost blobs; want 0", lost)
 		}
 	})
 }
