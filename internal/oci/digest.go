@@ -52,10 +52,17 @@ func hexSize(algorithm string) int {
 	return 0
 }
 
+// isHexDigit is a table, because comparisons of random digits defeat branch prediction, and take five times as long.
+var isHexDigit = func() (table [256]bool) {
+	for _, c := range "0123456789abcdef" {
+		table[c] = true
+	}
+	return table
+}()
+
 func isLowerHex(s string) bool {
 	for i := range len(s) {
-		hexLetter := s[i] >= 'a' && s[i] <= 'f'
-		if !isDigit(s[i]) && !hexLetter {
+		if !isHexDigit[s[i]] {
 			return false
 		}
 	}

@@ -6,6 +6,7 @@ import (
 	"context"
 	"crypto/sha256"
 	"encoding/json"
+	jsonv2 "encoding/json/v2"
 	"errors"
 	"fmt"
 	"io"
@@ -39,7 +40,8 @@ func (c *Client) open(ctx context.Context, method, path string, data io.Reader, 
 
 // openArchive requests a tar file. The caller closes the response body.
 func (c *Client) openArchive(ctx context.Context, path string, request any) (*http.Response, error) {
-	body, err := json.Marshal(request)
+	// Sorting the digests of a backup directory would take longer than encoding them.
+	body, err := jsonv2.Marshal(request, json.DefaultOptionsV1(), jsonv2.Deterministic(false))
 	if err = errors.Join(err, c.RequireSocket()); err != nil {
 		return nil, err
 	}
