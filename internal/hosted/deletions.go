@@ -50,8 +50,10 @@ type deletedDetails struct {
 }
 
 func blobDeletion(repository string, d oci.Digest, size int64) deletion {
-	blob := deletion{Time: time.Now().UTC(), Cause: imageapi.ByClient, repository: repository, digest: d}
-	blob.Parts = []state.DeletedPart{{Digest: d, Kind: state.PartStored, Size: size}}
+	blob := deletion{
+		Time: time.Now().UTC(), Cause: imageapi.ByClient, repository: repository, digest: d,
+		Parts: []state.DeletedPart{{Digest: d, Kind: state.PartStored, Size: size}},
+	}
 	return blob
 }
 
