@@ -25,8 +25,8 @@ func newAudit(a *app) *cobra.Command {
 		Short: "Show who changed the farm's images, deployments, users and tokens",
 		Long: `p2pctl audit lists the changes of the last 90 days, newest first. Run it on a server.
 
-A name without a tag selects the whole repository. A digest needs at least six hex digits. The
-table shows up to three images per change, and -o json shows the rest with their full digests.
+A name without a tag selects the whole repository. Write a digest as sha256: and at least six hex
+digits. The table shows up to three images per change, and -o json shows all with full digests.
 
 Without a quorum, the command lists what this server knows, and exits with code 3.`,
 		Example: "  p2pctl audit --since 24h\n  p2pctl audit farm.internal/team/api --user ci\n" +
@@ -82,6 +82,10 @@ func (a *app) showEvents(ctx context.Context, q adminapi.EventQuery) error {
 		return err
 	}
 
+	if len(list.Events) == 0 && q.Image != "" {
+		a.inform("check the filter: a digest starts with sha256:, and a name without a registry " +
+			"refers to the default upstream, not to a hosted image")
+	}
 	if list.Truncated {
 		a.inform("showing only the newest %s; raise --limit to see more", plural(len(list.Events), "change"))
 	}

@@ -178,7 +178,7 @@ func newImageHistory(a *app) *cobra.Command {
 		Use:     "history IMAGE|DIGEST",
 		Short:   "Show the pins (the last 20 of each tag) and the pushes of a tag or a digest",
 		Args:    cobra.ExactArgs(1),
-		Example: "  p2pctl image history team/web:stable",
+		Example: "  p2pctl image history team/web:stable\n  p2pctl image history sha256:4f2a9c",
 		RunE:    a.runForImage(imageapi.History, a.historyText),
 	}
 }

@@ -1,6 +1,7 @@
 package main
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"slices"
@@ -49,13 +50,15 @@ func explainFlagError(_ *cobra.Command, err error) error {
 		return err
 	}
 	value := invalid.GetValue()
-	return fmt.Errorf("invalid argument %q for --%s: %s", value, invalid.GetFlag().Name, durationHint(value))
+	hint := cmp.Or(daysHint(value), "expected a duration such as 30s, 10m or 24h")
+	return fmt.Errorf("invalid argument %q for --%s: %s", value, invalid.GetFlag().Name, hint)
 }
 
-func durationHint(value string) string {
+// daysHint suggests the equivalent in hours for a number of days. It returns "" for any other value.
+func daysHint(value string) string {
 	number, isInDays := strings.CutSuffix(value, "d")
 	if days, err := strconv.ParseFloat(number, 64); isInDays && err == nil {
 		return fmt.Sprintf("the largest unit is hours, so use %.10gh", 24*days)
 	}
-	return "expected a duration such as 30s, 10m or 24h"
+	return ""
 }

@@ -65,7 +65,7 @@ func newUserPasswd(a *app) *cobra.Command {
 			return a.setPassword(ctx, args[0], false, opts)
 		}),
 	}
-	cmd.Flags().Var((*lifetime)(&opts.KeepOld), "keep-old", "also accept the old password for this time, such as 24h")
+	cmd.Flags().Var((*lifetime)(&opts.KeepOld), "keep-old", "also accept the old password this long, at most 720h")
 	return cmd
 }
 

@@ -42,13 +42,15 @@ func newUserExpire(a *app) *cobra.Command {
 		Use:   "expire NAME DURATION",
 		Short: "Change when an account expires",
 		Long: `p2pctl user expire makes an account expire after DURATION, such as 168h, counted from now. If
-DURATION is "never", it removes the expiry. The command also reactivates an expired account.`,
+DURATION is "never", it removes the expiry. The command also reactivates an expired account.
+
+If you shorten the expiry, agents may accept the account for pulls for up to two more minutes.`,
 		Args: cobra.ExactArgs(2),
 		RunE: a.command(func(ctx context.Context, args []string) error {
 			var after lifetime
 			if args[1] != "never" {
 				if err := after.Set(args[1]); err != nil {
-					return usageError(fmt.Sprintf("%v, or never", err))
+					return usageError("%s", cmp.Or(daysHint(args[1]), err.Error()+", or never"))
 				}
 			}
 			return a.printUsers(a.client.SetUserExpiry(ctx, args[0], time.Duration(after)))
