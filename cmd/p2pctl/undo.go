@@ -1,7 +1,9 @@
 package main
 
 import (
+	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"slices"
 	"strings"
@@ -9,6 +11,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/pullonce/pullonce/internal/admin/adminapi"
 	"github.com/pullonce/pullonce/internal/imageapi"
 	"github.com/pullonce/pullonce/internal/oci"
 )
@@ -41,9 +44,60 @@ platforms and signatures. To list them, run p2pctl image ls --deleted. A tag wit
 selects the image that had the tag last.
 
 A blocked image is not restored. A tag is skipped if it exists again, or is pinned to another
-image. Retention leaves a restored image alone for seven days, so that you can correct the rules.`,
-		RunE: a.runForImage(imageapi.Restore, restoredText),
+image. Retention leaves a restored image alone for seven days, so that you can correct the rules.
+
+If an image cannot be restored, the command continues with the others, and exits with code 1.`,
+		RunE: a.command(a.restoreImages),
 	}
+}
+
+// restoreImages sends one request for each image, because the node ends a request at its first failure.
+func (a *app) restoreImages(ctx context.Context, names []string) error {
+	all := adminapi.ImageResult{Document: header}
+	failures := 0
+	for _, name := range names {
+		if wasRestored(all.Result, name) {
+			continue
+		}
+
+		stop := a.progress("restoring", nil)
+		r, err := a.imageCommand(ctx, imageapi.Restore, imageapi.Request{Images: []string{name}})
+		stop()
+		if err != nil && len(names) == 1 {
+			return err
+		}
+		if err != nil {
+			if exit, ok := errors.AsType[*exitError](err); ok {
+				err = exit.err
+			}
+			a.inform("restore %s: %v", name, err)
+			failures++
+			continue
+		}
+
+		all.Images = append(all.Images, r.Images...)
+		all.Pins = append(all.Pins, r.Pins...)
+		all.Skipped = append(all.Skipped, r.Skipped...)
+		for _, host := range r.Failed {
+			if !slices.ContainsFunc(all.Failed, func(h imageapi.Host) bool { return h.ID == host.ID }) {
+				all.Failed = append(all.Failed, host)
+			}
+		}
+	}
+
+	err := degradedIf(len(all.Failed) > 0)
+	if failures > 0 {
+		err = fmt.Errorf("could not restore %d of %d images", failures, len(names))
+	}
+	return cmp.Or(a.print(all, restoredText(all.Result)+a.hostWarnings(all.Failed)), err)
+}
+
+// wasRestored reports whether r already covers name, because an image returns with all its tags.
+func wasRestored(r imageapi.Result, name string) bool {
+	image, err := oci.ParseImage(name)
+	matches := func(done oci.Image) bool { return done == image || done.ByTag() == image }
+	return err == nil && (slices.ContainsFunc(r.Skipped, matches) ||
+		slices.ContainsFunc(r.Images, func(i imageapi.Image) bool { return matches(i.Name) }))
 }
 
 func restoredText(r imageapi.Result) string {
