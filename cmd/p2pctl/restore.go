@@ -131,8 +131,8 @@ func (a *app) verifyBackup(ctx context.Context, d *backupdir.Dir, number int) er
 	text := fmt.Sprintf("backup %d is intact: the catalog and %s\n", number, plural(record.Images, "image"))
 	if len(problems) > 0 {
 		text = ""
-		err = fmt.Errorf("backup %d is damaged; if the farm still works, "+
-			"delete the damaged blobs and make a new backup", number)
+		err = fmt.Errorf("backup %d is damaged; if the farm still works, make a new backup, "+
+			"which replaces the damaged blobs that the farm still has", number)
 	}
 	for _, problem := range problems {
 		text += printable(problem) + "\n"

@@ -69,6 +69,9 @@ func (d *Dir) BackUp(ctx context.Context, from Source, keep int) (Saved, error) 
 		}
 		number = n + 1
 	}
+	if err := w.findDamage(ctx, records); err != nil {
+		return Saved{}, err
+	}
 
 	var record imageapi.BackupRecord
 	if err = w.prepare(); err == nil {
@@ -217,7 +220,7 @@ func (w *writer) commit(number int) (imageapi.BackupRecord, error) {
 		return record, err
 	}
 	for _, digest := range record.Blobs {
-		if _, ok := w.have[digest]; !ok {
+		if size, ok := w.have[digest]; !ok || size == damagedSize {
 			return record, fmt.Errorf("the node sent no intact copy of %s", digest)
 		}
 	}

@@ -231,18 +231,23 @@ func blobDirs() []string {
 // blobs returns the sizes of all blobs.
 func (d *Dir) blobs() (map[oci.Digest]int64, error) {
 	sizes := map[oci.Digest]int64{}
+	err := d.eachBlob(func(digest oci.Digest, info fs.FileInfo) { sizes[digest] = info.Size() })
+	return sizes, err
+}
+
+func (d *Dir) eachBlob(visit func(oci.Digest, fs.FileInfo)) error {
 	for _, dir := range blobDirs() {
 		entries, err := d.entries(dir)
 		if err != nil {
-			return nil, err
+			return err
 		}
 		for _, e := range entries {
 			if digest, ok := oci.ParseLayoutPath(dir + "/" + e.Name()); ok && e.Mode().IsRegular() {
-				sizes[digest] = e.Size()
+				visit(digest, e)
 			}
 		}
 	}
-	return sizes, nil
+	return nil
 }
 
 // whenReady calls request until the node no longer responds that the farm is not ready, or readyTimeout has passed.

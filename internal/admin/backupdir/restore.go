@@ -88,21 +88,30 @@ func (d *Dir) packBlob(out *tar.Writer, name string, size int64) error {
 	return tarfile.Pad(out, size-copied)
 }
 
-// Verify reads every file of a backup, and returns a description of each one that is missing or damaged.
+// Verify reads every file of a backup, and returns a description of each one that is missing or damaged. It marks
+// damaged blobs, so that the next backup replaces them.
 func (d *Dir) Verify(ctx context.Context, number int, record imageapi.BackupRecord) (problems []string, _ error) {
-	buffer := make([]byte, 256<<10)
-	check := func(name string, digest oci.Digest) {
-		if err := d.verifyFile(name, digest, buffer); err != nil {
-			problems = append(problems, err.Error())
-		}
+	numbers, err := d.Numbers()
+	if err != nil {
+		return nil, err
+	}
+	if err := d.verifyFile(catalogOf(number), record.Catalog, nil); err != nil {
+		problems = append(problems, err.Error())
 	}
 
-	check(catalogOf(number), record.Catalog)
+	buffer := make([]byte, 256<<10)
 	for _, digest := range record.Blobs {
 		if err := ctx.Err(); err != nil {
 			return nil, err
 		}
-		check(oci.LayoutPath(digest), digest)
+		problem := d.verifyFile(oci.LayoutPath(digest), digest, buffer)
+		if problem == nil {
+			continue
+		}
+		if err := d.markDamaged(digest, numbers); err != nil && !errors.Is(err, fs.ErrNotExist) {
+			problem = fmt.Errorf("%w; delete it before the next backup, because marking it failed: %w", problem, err)
+		}
+		problems = append(problems, problem.Error())
 	}
 	return problems, nil
 }

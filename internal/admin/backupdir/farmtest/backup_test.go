@@ -326,3 +326,35 @@ func TestStatusReportsMissingAndOverdueBackup(t *testing.T) {
 		want("the last one succeeded at", true)
 	})
 }
+
+// overwrite damages a file without changing its size, and moves its modification time by the given amount.
+func (s *site) overwrite(name string, later time.Duration) {
+	s.t.Helper()
+	info, err := os.Stat(name)
+	testfarm.NoError(s.t, err)
+	content, err := os.ReadFile(name)
+	testfarm.NoError(s.t, err)
+	content[len(content)/2] ^= 1
+	testfarm.NoError(s.t, os.WriteFile(name, content, 0o600))
+	testfarm.NoError(s.t, os.Chtimes(name, time.Time{}, info.ModTime().Add(later)))
+}
+
+func TestBackUpReplacesDamagedBlob(t *testing.T) {
+	inSite(t, 1, 0, func(t *testing.T, s *site) {
+		blob := s.file(s.repo().PushImage("1", 1, 2048).Blobs()[0].Digest.String())
+		s.backUp(s.server())
+
+		s.overwrite(blob, time.Hour)
+		if saved := s.backUp(s.server()); saved.CopiedBlobs != 1 {
+			t.Fatalf("backup after a write to a blob = %+v; want 1 copied blob", saved)
+		}
+
+		s.overwrite(blob, 0) // as a failing disk would
+		if problems := s.verify(2); len(problems) != 1 {
+			t.Errorf("Verify() = %q; want 1 damaged file", problems)
+		}
+		if saved := s.backUp(s.server()); saved.CopiedBlobs != 1 {
+			t.Errorf("backup after Verify() = %+v; want 1 copied blob", saved)
+		}
+	})
+}
