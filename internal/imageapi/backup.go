@@ -44,6 +44,8 @@ type BackupRecord struct {
 	Lineage []string     `json:"lineage"`
 	Catalog oci.Digest   `json:"catalog"` // of BackupCatalogFile
 	Blobs   []oci.Digest `json:"blobs"`   // including manifests
+	// Index is the digest of the index.json that was written with the backup.
+	Index oci.Digest `json:"index,omitzero"`
 }
 
 // Repaired describes the state of the farm's images after their files have been restored from a backup.

@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"io"
 	"io/fs"
+	"slices"
 	"sync"
 	"time"
 
@@ -98,6 +99,9 @@ func (d *Dir) Verify(ctx context.Context, number int, record imageapi.BackupReco
 	if err := d.verifyFile(catalogOf(number), record.Catalog, nil); err != nil {
 		problems = append(problems, err.Error())
 	}
+	if err := d.verifyIndex(number, record, numbers); err != nil {
+		problems = append(problems, err.Error())
+	}
 
 	buffer := make([]byte, 256<<10)
 	for _, digest := range record.Blobs {
@@ -114,6 +118,24 @@ func (d *Dir) Verify(ctx context.Context, number int, record imageapi.BackupReco
 		problems = append(problems, problem.Error())
 	}
 	return problems, nil
+}
+
+// verifyIndex checks index.json if number is the latest of numbers. It also accepts the index of an earlier backup,
+// which an interrupted run leaves in place.
+func (d *Dir) verifyIndex(number int, record imageapi.BackupRecord, numbers []int) error {
+	if slices.ContainsFunc(numbers, func(n int) bool { return n > number }) {
+		return nil
+	}
+
+	err := d.verifyFile(oci.LayoutIndexFile, record.Index, nil)
+	matches := func(n int) bool {
+		r, err := d.Record(n)
+		return err == nil && !r.Index.IsZero() && d.verifyFile(oci.LayoutIndexFile, r.Index, nil) == nil
+	}
+	if err != nil && !slices.ContainsFunc(numbers, matches) {
+		return err
+	}
+	return nil
 }
 
 func (d *Dir) verifyFile(name string, digest oci.Digest, buffer []byte) error {

@@ -182,11 +182,12 @@ func (p *pass) writeMetadata(out *tar.Writer) error {
 		p.record.Lineage = p.view.Replaced()
 	}
 
-	record, err := json.Marshal(p.record)
+	names, err := marshalIndex(p.entries)
 	if err != nil {
 		return err
 	}
-	names, err := marshalIndex(p.entries)
+	p.record.Index = oci.FromBytes(oci.SHA256, names)
+	record, err := json.Marshal(p.record)
 	if err != nil {
 		return err
 	}

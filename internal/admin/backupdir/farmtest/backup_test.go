@@ -358,3 +358,22 @@ func TestBackUpReplacesDamagedBlob(t *testing.T) {
 		}
 	})
 }
+
+func TestVerifyChecksIndex(t *testing.T) {
+	inSite(t, 1, 0, func(t *testing.T, s *site) {
+		index := filepath.Join(s.path, oci.LayoutIndexFile)
+		s.backUp(s.server())
+		previous, err := os.ReadFile(index)
+		testfarm.NoError(t, err)
+		s.repo().PushImage("1", 1, 2048)
+		s.backUp(s.server())
+
+		s.overwrite(index, 0)
+		if problems := s.verify(2); !slices.Equal(problems, []string{index + " is damaged"}) {
+			t.Errorf("Verify() = %q; want a damaged index.json", problems)
+		}
+
+		testfarm.NoError(t, os.WriteFile(index, previous, 0o600)) // as after a run that was killed at its end
+		s.wantIntact()
+	})
+}
