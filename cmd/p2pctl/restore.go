@@ -40,11 +40,16 @@ The exit code is 3 if an image is still lost afterwards, unless that image is bl
 			}
 			defer func() { _ = d.Close() }()
 
-			switch {
-			case list:
+			if list {
 				return a.listBackups(d)
-			case verify:
-				return a.verifyBackup(ctx, d, number)
+			}
+			record, err := d.Record(number)
+			if err != nil {
+				return fmt.Errorf("backup %d is unusable: %w; use --list to see the other backups, "+
+					"and --from to choose one", number, err)
+			}
+			if verify {
+				return a.verifyBackup(ctx, d, number, record)
 			}
 			return a.restore(ctx, d, number)
 		}),
@@ -116,11 +121,7 @@ func (a *app) listBackups(d *backupdir.Dir) error {
 }
 
 // verifyBackup fails if a file is missing or damaged, and returns errDegraded if the backup never had some image.
-func (a *app) verifyBackup(ctx context.Context, d *backupdir.Dir, number int) error {
-	record, err := d.Record(number)
-	if err != nil {
-		return err
-	}
+func (a *app) verifyBackup(ctx context.Context, d *backupdir.Dir, number int, record imageapi.BackupRecord) error {
 	stop := a.progress("verifying", nil)
 	problems, err := d.Verify(ctx, number, record)
 	stop()
