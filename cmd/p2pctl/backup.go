@@ -89,6 +89,14 @@ func (a *app) writeBackupDir(ctx context.Context, dir string, write func(*backup
 	if err := a.client.RequireSocket(); err != nil {
 		return err
 	}
+	n, err := a.client.Node(ctx, a.queryTimeout())
+	if err != nil {
+		return err
+	}
+	if !n.Server {
+		return fmt.Errorf("back up: %w", adminapi.ErrNotServer)
+	}
+
 	d, err := backupdir.Create(ctx, dir, a.reportWait)
 	if err != nil {
 		return fmt.Errorf("back up: %w", err)
@@ -149,10 +157,10 @@ func (a *app) backUpAsConfigured(ctx context.Context, keep int) error {
 		return nil
 	}
 
-	if n, err := a.client.Node(ctx, a.queryTimeout()); err != nil || !n.Server {
+	if err := a.backUp(ctx, string(dir), keep); !errors.Is(err, adminapi.ErrNotServer) {
 		return err
 	}
-	return a.backUp(ctx, string(dir), keep)
+	return nil
 }
 
 // backUpRepeatedly backs up at intervals until ctx is done. It prints errors, and tries again. It schedules each backup

@@ -2,12 +2,18 @@ package main
 
 import (
 	"context"
+	"encoding/json"
 	"io"
+	"net/http"
+	"os"
+	"path/filepath"
 	"slices"
+	"strings"
 	"sync"
 	"testing"
 	"time"
 
+	"github.com/pullonce/pullonce/internal/admin/adminapi"
 	"github.com/pullonce/pullonce/internal/admin/backupdir"
 	"github.com/pullonce/pullonce/test/testfarm"
 )
@@ -41,4 +47,16 @@ func TestRepeatedBackupsShareOneSchedule(t *testing.T) {
 			t.Errorf("backups after 150s = %v, %v; want one for each minute", got, err)
 		}
 	})
+}
+
+func TestBackupOnAgentCreatesNothing(t *testing.T) {
+	agent := func(w http.ResponseWriter, _ *http.Request) { _ = json.NewEncoder(w).Encode(header) }
+	dir := filepath.Join(t.TempDir(), "backups")
+
+	code, out := runAgainst(t, agent, "backup", dir)
+	if _, err := os.Stat(dir); err == nil || code != exitFailed ||
+		!strings.Contains(out, adminapi.ErrNotServer.Error()) {
+		t.Errorf("backup exited with code %d and printed %q, Stat() = %v; want a rejection and no directory",
+			code, out, err)
+	}
 }
