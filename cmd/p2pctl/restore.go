@@ -176,7 +176,8 @@ func recoveryText(r adminapi.Recovery, number int) string {
 		out.WriteString(restoreText(catalog) + "\n")
 	}
 
-	fmt.Fprintf(&out, "restored the content of %s\n", plural(r.Images, "image"))
+	fmt.Fprintf(&out, "the backups cover %s; any of their blobs that the farm lacked were restored\n",
+		plural(r.Images, "image"))
 	for _, name := range r.Damaged {
 		fmt.Fprintf(&out, "skipped %s, which is damaged\n", printable(name))
 	}

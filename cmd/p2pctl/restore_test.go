@@ -6,6 +6,8 @@ import (
 	"testing"
 	"testing/fstest"
 
+	"github.com/pullonce/pullonce/internal/admin/adminapi"
+	"github.com/pullonce/pullonce/internal/imageapi"
 	"github.com/pullonce/pullonce/test/testfarm"
 )
 
@@ -19,5 +21,13 @@ func TestRestoreExplainsDamagedRecord(t *testing.T) {
 		if code != exitFailed || !strings.Contains(out, want) {
 			t.Errorf("restore exited with code %d and printed %q; want code 1 and %q", code, out, want)
 		}
+	}
+}
+
+// The node counts an image whether or not it needed a repair.
+func TestRecoveryTextClaimsNoRepair(t *testing.T) {
+	got := recoveryText(adminapi.Recovery{Repaired: imageapi.Repaired{Images: 9}}, 1)
+	if want := "the backups cover 9 images"; !strings.Contains(got, want) || strings.Contains(got, "restored the") {
+		t.Errorf("recoveryText() = %q; want %q, and no claim of a repair", got, want)
 	}
 }
