@@ -19,8 +19,12 @@ import (
 	"github.com/pullonce/pullonce/internal/support/sleep"
 )
 
-// backupRetryDelay is how long p2pctl backup --every waits after a failure.
-const backupRetryDelay = 10 * time.Minute
+const (
+	// backupRetryDelay is how long p2pctl backup --every waits after a failure.
+	backupRetryDelay = 10 * time.Minute
+	// timerPeriod is the interval of p2pd-backup.timer.
+	timerPeriod = 24 * time.Hour
+)
 
 type backupOptions struct {
 	keep      int
@@ -157,10 +161,21 @@ func (a *app) backUpAsConfigured(ctx context.Context, keep int) error {
 		return nil
 	}
 
-	if err := a.backUp(ctx, string(dir), keep); !errors.Is(err, adminapi.ErrNotServer) {
+	if err := a.backUpForTimer(ctx, string(dir), keep); !errors.Is(err, adminapi.ErrNotServer) {
 		return err
 	}
 	return nil
+}
+
+// backUpForTimer backs up unless dir has a recent backup, because the timers of several servers may share it.
+func (a *app) backUpForTimer(ctx context.Context, dir string, keep int) error {
+	return a.writeBackupDir(ctx, dir, func(d *backupdir.Dir) error {
+		if latest := latestBackupTime(d); time.Since(latest).Abs() < timerPeriod/2 {
+			a.inform("skipped the backup, because %s has one from %s", dir, formatTime(latest))
+			return nil
+		}
+		return a.addBackup(ctx, d, dir, keep)
+	})
 }
 
 // backUpRepeatedly backs up at intervals until ctx is done. It prints errors, and tries again. It schedules each backup

@@ -60,3 +60,18 @@ func TestBackupOnAgentCreatesNothing(t *testing.T) {
 			code, out, err)
 	}
 }
+
+// The timers of all servers may share one directory.
+func TestTimersShareOneDailyBackup(t *testing.T) {
+	testfarm.TestFor(t, time.Hour, func(t *testing.T) {
+		f := testfarm.Start(t, testfarm.Options{Servers: 1})
+		a := &app{client: f.Nodes[0].Admin(), stdout: io.Discard, stderr: t.Output()}
+		dir := t.TempDir()
+		for range 3 {
+			testfarm.NoError(t, a.backUpForTimer(t.Context(), dir, 7))
+		}
+		if got, _ := filepath.Glob(dir + "/pullonce-backups/[0-9]"); len(got) != 1 {
+			t.Errorf("backups = %q; want 1", got)
+		}
+	})
+}

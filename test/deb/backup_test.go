@@ -77,7 +77,7 @@ func TestTimerBackupRecoversLostServers(t *testing.T) {
 			first.run("head -c 2M /dev/urandom >/root/layer && tag=2\n" + pushImage)
 			first.mustFailWith("no space left", "p2pctl backup "+dir+" --keep 1")
 			first.mustPrint("p2pctl restore --verify "+dir, "backup 1 is intact")
-			first.run("mount -o remount,size=8m /mnt/backup && systemctl start p2pd-backup")
+			first.run("mount -o remount,size=8m /mnt/backup && p2pctl backup " + dir)
 		}},
 		{"one command recovers", func(t *testing.T) {
 			for _, h := range servers {
@@ -100,7 +100,8 @@ func TestTimerBackupRecoversLostServers(t *testing.T) {
 			}
 			first.mustPrint("p2pctl image ls", "pinned")
 			first.until("", "p2pctl status")
-			first.run("systemctl start p2pd-backup && test -d " + dir + "/pullonce-backups/3")
+			first.run("systemctl start p2pd-backup && test ! -e " + dir + "/pullonce-backups/3")
+			first.mustPrint("p2pctl backup "+dir, "saved backup 3")
 		}},
 	})
 }
