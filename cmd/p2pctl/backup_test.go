@@ -2,12 +2,18 @@ package main
 
 import (
 	"context"
+	"encoding/json"
 	"io"
+	"net/http"
+	"os"
+	"path/filepath"
 	"slices"
+	"strings"
 	"sync"
 	"testing"
 	"time"
 
+	"github.com/pullonce/pullonce/internal/admin/adminapi"
 	"github.com/pullonce/pullonce/internal/admin/backupdir"
 	"github.com/pullonce/pullonce/test/testfarm"
 )
@@ -39,6 +45,33 @@ func TestRepeatedBackupsShareOneSchedule(t *testing.T) {
 		defer func() { _ = d.Close() }()
 		if got, err := d.Numbers(); err != nil || !slices.Equal(got, []int{1, 2, 3}) {
 			t.Errorf("backups after 150s = %v, %v; want one for each minute", got, err)
+		}
+	})
+}
+
+func TestBackupOnAgentCreatesNothing(t *testing.T) {
+	agent := func(w http.ResponseWriter, _ *http.Request) { _ = json.NewEncoder(w).Encode(header) }
+	dir := filepath.Join(t.TempDir(), "backups")
+
+	code, out := runAgainst(t, agent, "backup", dir)
+	if _, err := os.Stat(dir); err == nil || code != exitFailed ||
+		!strings.Contains(out, adminapi.ErrNotServer.Error()) {
+		t.Errorf("backup exited with code %d and printed %q, Stat() = %v; want a rejection and no directory",
+			code, out, err)
+	}
+}
+
+// The timers of all servers may share one directory.
+func TestTimersShareOneDailyBackup(t *testing.T) {
+	testfarm.TestFor(t, time.Hour, func(t *testing.T) {
+		f := testfarm.Start(t, testfarm.Options{Servers: 1})
+		a := &app{client: f.Nodes[0].Admin(), stdout: io.Discard, stderr: t.Output()}
+		dir := t.TempDir()
+		for range 3 {
+			testfarm.NoError(t, a.backUpForTimer(t.Context(), dir, 7))
+		}
+		if got, _ := filepath.Glob(dir + "/pullonce-backups/[0-9]"); len(got) != 1 {
+			t.Errorf("backups = %q; want 1", got)
 		}
 	})
 }

@@ -40,11 +40,16 @@ The exit code is 3 if an image is still lost afterwards, unless that image is bl
 			}
 			defer func() { _ = d.Close() }()
 
-			switch {
-			case list:
+			if list {
 				return a.listBackups(d)
-			case verify:
-				return a.verifyBackup(ctx, d, number)
+			}
+			record, err := d.Record(number)
+			if err != nil {
+				return fmt.Errorf("backup %d is unusable: %w; use --list to see the other backups, "+
+					"and --from to choose one", number, err)
+			}
+			if verify {
+				return a.verifyBackup(ctx, d, number, record)
 			}
 			return a.restore(ctx, d, number)
 		}),
@@ -116,11 +121,7 @@ func (a *app) listBackups(d *backupdir.Dir) error {
 }
 
 // verifyBackup fails if a file is missing or damaged, and returns errDegraded if the backup never had some image.
-func (a *app) verifyBackup(ctx context.Context, d *backupdir.Dir, number int) error {
-	record, err := d.Record(number)
-	if err != nil {
-		return err
-	}
+func (a *app) verifyBackup(ctx context.Context, d *backupdir.Dir, number int, record imageapi.BackupRecord) error {
 	stop := a.progress("verifying", nil)
 	problems, err := d.Verify(ctx, number, record)
 	stop()
@@ -131,8 +132,8 @@ func (a *app) verifyBackup(ctx context.Context, d *backupdir.Dir, number int) er
 	text := fmt.Sprintf("backup %d is intact: the catalog and %s\n", number, plural(record.Images, "image"))
 	if len(problems) > 0 {
 		text = ""
-		err = fmt.Errorf("backup %d is damaged; if the farm still works, "+
-			"delete the damaged blobs and make a new backup", number)
+		err = fmt.Errorf("backup %d is damaged; if the farm still works, make a new backup, "+
+			"which replaces the damaged blobs that the farm still has", number)
 	}
 	for _, problem := range problems {
 		text += printable(problem) + "\n"
@@ -175,7 +176,8 @@ func recoveryText(r adminapi.Recovery, number int) string {
 		out.WriteString(restoreText(catalog) + "\n")
 	}
 
-	fmt.Fprintf(&out, "restored the content of %s\n", plural(r.Images, "image"))
+	fmt.Fprintf(&out, "the backups cover %s; any of their blobs that the farm lacked were restored\n",
+		plural(r.Images, "image"))
 	for _, name := range r.Damaged {
 		fmt.Fprintf(&out, "skipped %s, which is damaged\n", printable(name))
 	}

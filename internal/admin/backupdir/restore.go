@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"io"
 	"io/fs"
+	"slices"
 	"sync"
 	"time"
 
@@ -88,23 +89,53 @@ func (d *Dir) packBlob(out *tar.Writer, name string, size int64) error {
 	return tarfile.Pad(out, size-copied)
 }
 
-// Verify reads every file of a backup, and returns a description of each one that is missing or damaged.
+// Verify reads every file of a backup, and returns a description of each one that is missing or damaged. It marks
+// damaged blobs, so that the next backup replaces them.
 func (d *Dir) Verify(ctx context.Context, number int, record imageapi.BackupRecord) (problems []string, _ error) {
-	buffer := make([]byte, 256<<10)
-	check := func(name string, digest oci.Digest) {
-		if err := d.verifyFile(name, digest, buffer); err != nil {
-			problems = append(problems, err.Error())
-		}
+	numbers, err := d.Numbers()
+	if err != nil {
+		return nil, err
+	}
+	if err := d.verifyFile(catalogOf(number), record.Catalog, nil); err != nil {
+		problems = append(problems, err.Error())
+	}
+	if err := d.verifyIndex(number, record, numbers); err != nil {
+		problems = append(problems, err.Error())
 	}
 
-	check(catalogOf(number), record.Catalog)
+	buffer := make([]byte, 256<<10)
 	for _, digest := range record.Blobs {
 		if err := ctx.Err(); err != nil {
 			return nil, err
 		}
-		check(oci.LayoutPath(digest), digest)
+		problem := d.verifyFile(oci.LayoutPath(digest), digest, buffer)
+		if problem == nil {
+			continue
+		}
+		if err := d.markDamaged(digest, numbers); err != nil && !errors.Is(err, fs.ErrNotExist) {
+			problem = fmt.Errorf("%w; delete it before the next backup, because marking it failed: %w", problem, err)
+		}
+		problems = append(problems, problem.Error())
 	}
 	return problems, nil
+}
+
+// verifyIndex checks index.json if number is the latest of numbers. It also accepts the index of an earlier backup,
+// which an interrupted run leaves in place.
+func (d *Dir) verifyIndex(number int, record imageapi.BackupRecord, numbers []int) error {
+	if slices.ContainsFunc(numbers, func(n int) bool { return n > number }) {
+		return nil
+	}
+
+	err := d.verifyFile(oci.LayoutIndexFile, record.Index, nil)
+	matches := func(n int) bool {
+		r, err := d.Record(n)
+		return err == nil && !r.Index.IsZero() && d.verifyFile(oci.LayoutIndexFile, r.Index, nil) == nil
+	}
+	if err != nil && !slices.ContainsFunc(numbers, matches) {
+		return err
+	}
+	return nil
 }
 
 func (d *Dir) verifyFile(name string, digest oci.Digest, buffer []byte) error {
