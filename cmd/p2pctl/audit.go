@@ -25,8 +25,8 @@ func newAudit(a *app) *cobra.Command {
 		Short: "Show who changed the farm's images, deployments, users and tokens",
 		Long: `p2pctl audit lists the changes of the last 90 days, newest first. Run it on a server.
 
-A name without a tag selects the whole repository. Write a digest as sha256: and at least six hex
-digits. The table shows up to three images per change, and -o json shows all with full digests.
+A name without a tag selects the whole repository. Write a digest as 12 hex digits, or as sha256:
+and at least six. The table shows up to three images per change. Use -o json for all of them.
 
 Without a quorum, the command lists what this server knows, and exits with code 3.`,
 		Example: "  p2pctl audit --since 24h\n  p2pctl audit farm.internal/team/api --user ci\n" +
@@ -83,7 +83,7 @@ func (a *app) showEvents(ctx context.Context, q adminapi.EventQuery) error {
 	}
 
 	if len(list.Events) == 0 && q.Image != "" {
-		a.inform("check the filter: a digest starts with sha256:, and a name without a registry " +
+		a.inform("check the filter: a name without a registry " +
 			"refers to the default upstream, not to a hosted image")
 	}
 	if list.Truncated {

@@ -7,7 +7,6 @@ import (
 	"testing/fstest"
 
 	"github.com/pullonce/pullonce/internal/admin/adminapi"
-	"github.com/pullonce/pullonce/internal/imageapi"
 	"github.com/pullonce/pullonce/test/testfarm"
 )
 
@@ -26,7 +25,7 @@ func TestRestoreExplainsDamagedRecord(t *testing.T) {
 
 // The node counts an image whether or not it needed a repair.
 func TestRecoveryTextClaimsNoRepair(t *testing.T) {
-	got := recoveryText(adminapi.Recovery{Repaired: imageapi.Repaired{Images: 9}}, 1)
+	got := recoveryText(adminapi.Recovery{Images: 9}, 1)
 	if want := "the backups cover 9 images"; !strings.Contains(got, want) || strings.Contains(got, "restored the") {
 		t.Errorf("recoveryText() = %q; want %q, and no claim of a repair", got, want)
 	}

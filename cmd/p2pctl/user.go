@@ -72,6 +72,12 @@ func newUserPasswd(a *app) *cobra.Command {
 // setPassword prompts for a user's password, stores its hash, and prints the list of users. If isNew is set, it creates
 // the user and fails if the user already exists. Otherwise, the user must exist.
 func (a *app) setPassword(ctx context.Context, name string, isNew bool, opts adminapi.UserOptions) error {
+	// The name is sent as part of an htpasswd line, in which it would identify another user or none.
+	if name != strings.TrimSpace(name) || strings.HasPrefix(name, "#") || strings.ContainsAny(name, ":\n") {
+		return usageError("invalid user name %q: it must not contain a colon or a line break, start with #, "+
+			"or start or end with a space", name)
+	}
+
 	list, err := a.client.Users(ctx, a.queryTimeout())
 	if err != nil {
 		return err

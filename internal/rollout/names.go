@@ -53,9 +53,15 @@ func (o *Operator) parseName(text string) (image oci.Image, short string, err er
 	return image, short, nil
 }
 
+// printedDigest matches a digest as tables show it. Fewer digits could be a repository's name.
+var printedDigest = regexp.MustCompile(`^[0-9a-f]{12,64}$`)
+
 // ParseSelection parses a name that selects images instead of identifying one. The tag does not default to "latest",
 // and a digest needs no repository. An abbreviated digest is returned separately as hex digits.
 func (o *Operator) ParseSelection(text string) (image oci.Image, short string, err error) {
+	if printedDigest.MatchString(text) {
+		text = "sha256:" + text
+	}
 	if bareDigest.MatchString(text) {
 		image, short, err = o.parseName("any@" + text)
 		if err != nil {

@@ -373,7 +373,7 @@ func TestFollowerDeletesAndListsWithoutWaitingForItsReplica(t *testing.T) {
 
 		began := time.Now()
 		h.Want(http.StatusAccepted, http.MethodDelete, "/manifests/v1", nil)
-		for _, name := range []string{app, app + ":v1", digest, digest[:15]} {
+		for _, name := range []string{app, app + ":v1", digest, digest[:15], digest[7:19]} {
 			if list := r.events(follower, adminapi.EventQuery{Image: name}); len(list.Events) != 2 || list.Stale {
 				t.Errorf("events of %s = %+v; want the push and the deletion", name, list)
 			}
@@ -459,7 +459,7 @@ func TestOnlyOperatorsOnServersReadEvents(t *testing.T) {
 			return result.History, err
 		}
 		digest := image.Digest.String()
-		for _, name := range []string{app + ":v1", app + "@" + digest, digest[:15]} {
+		for _, name := range []string{app + ":v1", app + "@" + digest, digest[:15], digest[7:19]} {
 			if h, err := history(n.Admin(), name); len(h) != 1 || !strings.HasSuffix(h[0].RemovedBy, " on node-0") {
 				t.Errorf("history of %s = %+v, %v; want one push, removed by the operator", name, h, err)
 			}
