@@ -7,7 +7,10 @@ import (
 )
 
 // DefaultEvents and MaxEvents are the default and the maximum of EventQuery.Limit.
-const DefaultEvents, MaxEvents = 100, 100_000
+const (
+	DefaultEvents = 100
+	MaxEvents     = 100_000
+)
 
 // An EventQuery holds the query parameters of GET /v1/audit. Empty fields select all events.
 type EventQuery struct {
