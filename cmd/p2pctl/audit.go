@@ -83,7 +83,7 @@ func (a *app) showEvents(ctx context.Context, q adminapi.EventQuery) error {
 	}
 
 	if len(list.Events) == 0 && q.Image != "" {
-		a.inform("check the filter: a name without a registry " +
+		a.inform("check the filter: a short digest starts with sha256:, and a name without a registry " +
 			"refers to the default upstream, not to a hosted image")
 	}
 	if list.Truncated {
