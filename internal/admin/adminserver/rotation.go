@@ -2,6 +2,7 @@ package adminserver
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"net/http"
 	"slices"
@@ -21,7 +22,7 @@ type Rotator interface {
 	// Unswitched connects to each host, and returns the hosts that present no certificate from this node's CA.
 	Unswitched(ctx context.Context, hosts []member.Member) []member.Member
 	// FinishRotation retires the previous CA and gossip key. It returns how many of the switched hosts could not be
-	// notified.
+	// notified. With token.ErrFinishNotSaved, the rotation has still finished.
 	FinishRotation(ctx context.Context, switched []member.Member) (missed int, err error)
 }
 
@@ -124,6 +125,10 @@ func (h *Handler) finishRotation(ctx context.Context, r *http.Request) (adminapi
 	e := audit.New(ctx, audit.FinishRotation).On("CA " + own.CA)
 	if len(unswitched) > 0 {
 		e.Reason = "locked out " + strings.Join(result.Unswitched, ", ")
+	}
+	if errors.Is(err, token.ErrFinishNotSaved) { // the old tokens are retired despite the error
+		_ = h.record(ctx, e, nil)
+		return result, err
 	}
 	return result, h.record(ctx, e, err)
 }

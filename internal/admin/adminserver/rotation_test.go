@@ -8,6 +8,8 @@ import (
 	"testing"
 
 	"github.com/pullonce/pullonce/internal/admin/adminapi"
+	"github.com/pullonce/pullonce/internal/admin/adminserver"
+	"github.com/pullonce/pullonce/internal/audit"
 	"github.com/pullonce/pullonce/internal/farm/member"
 	"github.com/pullonce/pullonce/internal/farm/trust/token"
 )
@@ -68,5 +70,31 @@ func TestFinishRotationNeedsHostList(t *testing.T) {
 	}
 	if _, err := c.FinishRotation(t.Context(), true); err != nil || len(f.calls) != 1 {
 		t.Errorf("FinishRotation(force) = %v with backend calls %v; want nil and 1 call", err, f.calls)
+	}
+}
+
+// recordedEvents receives the events of a Handler.
+type recordedEvents chan audit.Event
+
+func (r recordedEvents) Record(_ context.Context, e audit.Event) { r <- e }
+
+func (recordedEvents) Events(context.Context, adminapi.EventQuery) (adminapi.EventList, error) {
+	return adminapi.EventList{}, adminapi.ErrNotServer
+}
+
+func TestFinishRotationIsRecordedIfItTookEffect(t *testing.T) {
+	for failure, want := range map[error]int{token.ErrFinishNotSaved: 1, token.ErrNoRotation: 0} {
+		f := newTrustFarm()
+		f.err = failure
+		events := make(recordedEvents, 1)
+		cfg := adminserver.Default()
+		cfg.UnixSocket = true
+		cfg.Events = events
+		c := serveOnSocket(t, adminserver.New(cfg, rotatingFarm{f}, nil, discardLogger()))
+
+		_, err := c.FinishRotation(t.Context(), true)
+		if got := len(events); !strings.Contains(fmt.Sprint(err), failure.Error()) || got != want {
+			t.Errorf("FinishRotation() = %v with %d events; want %q with %d", err, got, failure, want)
+		}
 	}
 }

@@ -21,7 +21,7 @@ const minRotationPoll, maxRotationPoll = time.Second, time.Minute
 
 // FinishRotation makes all nodes stop trusting the previous CA and gossip key, which locks out the hosts that
 // Unswitched returns. It needs no quorum. It notifies the switched hosts, whatever gossip reports about them, and
-// returns how many were unreachable. It may return ErrNotServer or token.ErrNoRotation.
+// returns how many were unreachable. It may return ErrNotServer, token.ErrNoRotation or token.ErrFinishNotSaved.
 func (t *Trust) FinishRotation(ctx context.Context, switched []member.Member) (missed int, err error) {
 	if t.issuer == nil {
 		return 0, ErrNotServer
@@ -40,7 +40,7 @@ func (t *Trust) FinishRotation(ctx context.Context, switched []member.Member) (m
 
 	missed = t.syncAll(ctx, slices.DeleteFunc(slices.Clone(switched), t.isExempt))
 	if err := t.alarms.get(diskAlarm); err != nil {
-		return missed, fmt.Errorf("the rotation has finished, but may reopen when this server restarts: %w", err)
+		return missed, fmt.Errorf("%w: %w", token.ErrFinishNotSaved, err)
 	}
 	return missed, nil
 }

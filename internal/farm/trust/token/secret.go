@@ -19,6 +19,9 @@ const (
 	fieldBytes  = 20 // size of a fingerprint or proof
 )
 
+// ErrFinishNotSaved means that a rotation has finished, but that the server could not store this on its disk.
+var ErrFinishNotSaved = errors.New("the rotation has finished, but may reopen when this server restarts")
+
 // ErrNoRotation means that a server has no token rotation to finish.
 var ErrNoRotation = errors.New("no token rotation is open on this server: " +
 	"it either has not received its new token, or has already finished the rotation")
