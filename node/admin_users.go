@@ -79,13 +79,22 @@ func (o adminBackend) SetUsers(ctx context.Context, htpasswd []byte, opts admina
 		return fmt.Errorf("%w: the request contains no users", adminapi.ErrInvalid)
 	}
 
+	names := slices.Sorted(maps.Keys(users))
+	err = o.n.authority.PrepareUsers(ctx, names)
+	if errors.Is(err, access.ErrInvalidName) {
+		return fmt.Errorf("%w: %w", adminapi.ErrInvalid, err)
+	}
+	if err != nil {
+		return o.adminError(err)
+	}
+
 	// Store the permissions first, because authentication is not enforced without them.
 	err = o.apply(ctx, catalog.SwapSetting{Key: access.PermissionsKey, Value: []byte(access.DefaultPermissions)})
 	if err != nil && !errors.Is(err, catalog.ErrChanged) { // ErrChanged means that permissions already exist
 		return err
 	}
 
-	for _, name := range slices.Sorted(maps.Keys(users)) {
+	for _, name := range names {
 		if err := o.setUser(ctx, name, users[name], opts); err != nil {
 			return fmt.Errorf("user %s: %w", name, err)
 		}

@@ -2,6 +2,7 @@ package node
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"slices"
 	"sync"
@@ -62,5 +63,29 @@ func TestRestoreKeepsUsersAndPermissions(t *testing.T) {
 	}
 	if got, err := backend.Permissions(t.Context()); err != nil || string(got) != permissions {
 		t.Errorf("Permissions() after the restore = %q, %v; want %q", got, err, permissions)
+	}
+}
+
+// Earlier releases accepted such names, so existing accounts must remain manageable.
+func TestSetUsersRejectsNewInvisibleNames(t *testing.T) {
+	backend := adminBackend{runNode(t)}
+	const hash = "$2a$04$Xq3vTn8sWb5yKd1mRf7uJeL/NiuSDWo6monfgkcub8.e1LdZp/KR6"
+	set := func(name string) error {
+		return backend.SetUsers(t.Context(), []byte("Zoë Ng:"+hash+"\n"+name+":"+hash), adminapi.UserOptions{})
+	}
+
+	for _, name := range []string{"al\u202eice", "al\u200bice", "al\u009bice", "al\u2028ice"} {
+		if err := set(name); !errors.Is(err, adminapi.ErrInvalid) {
+			t.Errorf("SetUsers(%q) = %v; want ErrInvalid", name, err)
+		}
+	}
+	if users, err := backend.Users(t.Context()); err != nil || len(users) > 0 {
+		t.Errorf("Users() after the rejected requests = %q, %v; want none", users, err)
+	}
+
+	const existing = "b\u202eob"
+	err := backend.apply(t.Context(), catalog.SetSetting{Key: access.UserKeys + existing, Value: []byte("old hash")})
+	if err := errors.Join(err, set(existing), backend.RemoveUser(t.Context(), existing)); err != nil {
+		t.Errorf("changing and removing the existing user %q = %v; want no error", existing, err)
 	}
 }

@@ -59,3 +59,21 @@ func TestRecordsRevealNoHiddenNames(t *testing.T) {
 		})
 	}
 }
+
+// Existing accounts and the subjects of external tokens can contain characters that reverse the text after them.
+func TestRecordsShowNoFormatCharacters(t *testing.T) {
+	const name = "al\u202eice"
+	f := &farm{deployments: []audit.Event{{ID: "1", Actor: audit.Actor{User: name}, Target: name, Reason: name}}}
+
+	synctest.Test(t, func(t *testing.T) {
+		r := subscription(local, token)
+		r.URL.RawQuery = "audit=true"
+		body := events(serve(f, time.Second/2), r).Body.String()
+
+		for _, field := range []string{"by", "target", "reason"} {
+			if want := `"` + field + `":"al?ice"`; !strings.Contains(body, want) {
+				t.Errorf("the events lack %s: %q", want, body)
+			}
+		}
+	})
+}

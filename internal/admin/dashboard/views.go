@@ -4,6 +4,9 @@ package dashboard
 // API, so that the page only has to display them. Each is derived from data that the viewer is allowed to see.
 
 import (
+	"strings"
+	"unicode"
+
 	"github.com/pullonce/pullonce/internal/admin/adminapi"
 	"github.com/pullonce/pullonce/internal/audit"
 	"github.com/pullonce/pullonce/internal/imageapi"
@@ -60,10 +63,24 @@ type recordView struct {
 }
 
 func newRecordView(e audit.Event) recordView {
+	for _, text := range []*string{&e.Actor.User, &e.Target, &e.Hosts, &e.Reason} {
+		*text = withoutFormatting(*text)
+	}
+
 	if e.Actor == (audit.Actor{}) {
 		return recordView{Event: e}
 	}
 	return recordView{Event: e, By: e.Actor.String()}
+}
+
+// withoutFormatting replaces Unicode format characters with "?", because they can reverse the text that follows them.
+func withoutFormatting(text string) string {
+	return strings.Map(func(r rune) rune {
+		if unicode.Is(unicode.Cf, r) {
+			return '?'
+		}
+		return r
+	}, text)
 }
 
 // An auditView is the data of an "audit" event.

@@ -43,7 +43,7 @@ func (a *Authority) login(ctx context.Context, node string, c auth.Credential) (
 		return "", time.Time{}, errExpired
 	}
 
-	a.recordLogin(ctx, node, user)
+	a.recordLogin(ctx, node, user, hash)
 	if hash != account.Hash {
 		a.recordOldUse(ctx, node, user, account.Old.Replaced)
 	}

@@ -3,11 +3,15 @@ package access
 import (
 	"context"
 	"errors"
+	"fmt"
 	"log/slog"
 	"maps"
 	"slices"
 	"strings"
 	"time"
+	"unicode"
+
+	"golang.org/x/sync/errgroup"
 )
 
 const (
@@ -19,14 +23,21 @@ const (
 	// RFC 3339 format, which is updated every oldUseInterval. No user name contains a colon.
 	oldUseSuffix   = ":old"
 	oldUseInterval = 10 * time.Minute
+	// formerSuffix ends the value of a login record that belongs to a removed account whose name is in use again.
+	formerSuffix = " (former account)"
+	// parallelRecordWrites is the number of login records that are changed concurrently, so that Raft can batch them.
+	parallelRecordWrites = 64
 	// recordTimeout limits how long a login waits for its record to be written.
 	recordTimeout = time.Second
-	// recordRetry is the delay before a failed write of a login record is retried.
+	// recordRetry is the delay before a failed write of a login record is retried, or a written record is read again.
 	recordRetry = time.Minute
 	// maxRemovedRecords is the maximum number of expired login records that each login deletes. A login adds at most
 	// one record, so expired records do not accumulate.
 	maxRemovedRecords = 8
 )
+
+// ErrInvalidName means that a new user's name could be mistaken for another name, or change the text around it.
+var ErrInvalidName = errors.New("the name must not contain control or invisible format characters")
 
 // UsersThrough returns the sorted names of users who logged in through the given node in the last 30 days. An attacker
 // who compromised that node may know their passwords. Tokens are not tracked, nor are passwords that the node never
@@ -48,15 +59,63 @@ func (a *Authority) UsersThrough(ctx context.Context, node string) ([]string, er
 	return users, nil
 }
 
-// recordLogin records in the catalog that user logged in through the given node. Each record is written at most once a
-// day.
+// PrepareUsers must be called before the given users are added or changed. If a name has no account yet, it must be
+// printable, or PrepareUsers returns ErrInvalidName. Existing accounts may predate that rule.
+//
+// The logins of a removed account then stop counting as uses of the new account with its name. UsersThrough still
+// reports them, because their password may be in use elsewhere.
+func (a *Authority) PrepareUsers(ctx context.Context, names []string) error {
+	existing, err := a.settings.Settings(ctx, UserKeys, false)
+	if err != nil {
+		return err
+	}
+
+	isNew := map[string]bool{}
+	for _, name := range names {
+		if existing[UserKeys+name] != nil {
+			continue
+		}
+		if strings.ContainsFunc(name, func(r rune) bool { return !unicode.IsGraphic(r) }) {
+			return fmt.Errorf("user %q: %w", name, ErrInvalidName)
+		}
+		isNew[name] = true
+	}
+
+	if len(isNew) == 0 {
+		return nil
+	}
+	return a.markFormerLogins(ctx, isNew)
+}
+
+// markFormerLogins adds formerSuffix to the login records of the given users.
+func (a *Authority) markFormerLogins(ctx context.Context, users map[string]bool) error {
+	records, err := a.settings.Settings(ctx, loginKeys, false)
+	if err != nil {
+		return err
+	}
+
+	writes, ctx := errgroup.WithContext(ctx)
+	writes.SetLimit(parallelRecordWrites)
+	for key, value := range records {
+		_, name, _ := strings.Cut(strings.TrimPrefix(key, loginKeys), "/")
+		if users[name] && !isFormer(value) {
+			writes.Go(func() error { return a.settings.SetSetting(ctx, key, []byte(string(value)+formerSuffix)) })
+		}
+	}
+	return writes.Wait()
+}
+
+func isFormer(record []byte) bool { return strings.HasSuffix(string(record), formerSuffix) }
+
+// recordLogin records in the catalog that user logged in through the given node, with the password that has the given
+// hash. Each record is written at most once a day, unless the account is replaced.
 //
 // recordLogin waits for the write, so that the record exists before access is granted. It gives up after recordTimeout,
 // because logins must work without a quorum. A later login retries the write.
-func (a *Authority) recordLogin(ctx context.Context, node, user string) {
+func (a *Authority) recordLogin(ctx context.Context, node, user, hash string) {
 	key := loginKeys + node + "/" + user
 	now := time.Now()
-	a.record(ctx, key, key, day(now), now.UTC().Truncate(24*time.Hour).Add(24*time.Hour))
+	a.record(ctx, key+hash+day(now), key, day(now), now.Add(recordRetry))
 }
 
 // recordOldUse is like recordLogin, for a login with the password that was replaced at the given time.

@@ -85,7 +85,7 @@ func (read SettingsReader) usageOf(accounts map[string]Account) ([]Usage, error)
 		node, name, _ := strings.Cut(strings.TrimPrefix(key, loginKeys), "/")
 		name, isOldUse := strings.CutSuffix(name, oldUseSuffix)
 		if !isOldUse {
-			if !isOld(value, now) {
+			if !isOld(value, now) && !isFormer(value) {
 				lastUsed[name] = max(lastUsed[name], string(value))
 			}
 			continue

@@ -89,3 +89,29 @@ func TestAccountLifecycle(t *testing.T) {
 		}
 	})
 }
+
+func TestNewAccountInheritsNoLastUse(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.Start(t, testfarm.Options{Servers: 1})
+		n := f.Nodes[0]
+		lastUse := func() string {
+			t.Helper()
+			list, err := n.Admin().Users(t.Context(), 0)
+			testfarm.NoError(t, err)
+			return list.Accounts[0].LastUsed
+		}
+
+		for _, password := range []string{"first", "second"} {
+			testfarm.SetUser(t, f, n, "ci", password)
+			if got := lastUse(); got != "" {
+				t.Errorf("last use of the new %s account = %q; want none", password, got)
+			}
+			testfarm.PushAs(t, n, "ci", password, "team/app")
+			if got, want := lastUse(), time.Now().UTC().Format(time.DateOnly); got != want {
+				t.Errorf("last use of the %s account after a push = %q; want %s", password, got, want)
+			}
+			_, err := n.Admin().RemoveUser(t.Context(), "ci")
+			testfarm.NoError(t, err)
+		}
+	})
+}
