@@ -474,6 +474,10 @@ components:
           items:
             $ref: '#/components/schemas/imageapi.Keep'
           type: array
+        lost:
+          items:
+            type: string
+          type: array
         pins:
           items:
             $ref: '#/components/schemas/imageapi.Pin'

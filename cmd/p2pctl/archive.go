@@ -104,7 +104,8 @@ The command lists the tags whose digest changes. If any of them is pinned or hos
 is imported unless you pass --replace.
 
 To recover lost images, pass --repair. The command then restores only the content that the
-farm already lists and changes no tag or pin, so the archive can be of any age.`,
+farm already lists and changes no tag or pin, so the archive can be of any age. It exits
+with code 3 if any image is still lost.`,
 		RunE: a.command(func(ctx context.Context, args []string) error {
 			return a.importArchive(ctx, args[0], options)
 		}),
@@ -123,7 +124,7 @@ farm already lists and changes no tag or pin, so the archive can be of any age.`
 }
 
 // importArchive uploads an archive to the node and prints the result. It returns errDegraded if the import failed on
-// any member.
+// any member, or if images are still lost after a repair.
 func (a *app) importArchive(ctx context.Context, file string, options imageapi.Import) error {
 	archive, closeArchive, err := openArchive(file)
 	if err != nil {
@@ -139,7 +140,8 @@ func (a *app) importArchive(ctx context.Context, file string, options imageapi.I
 		return err
 	}
 
-	return cmp.Or(a.print(r, importText(r, options)+a.hostWarnings(r.Failed)), degradedIf(len(r.Failed) > 0))
+	text := importText(r, options) + lostText(r.Lost) + a.hostWarnings(r.Failed)
+	return cmp.Or(a.print(r, text), degradedIf(len(r.Failed)+len(r.Lost) > 0))
 }
 
 // openArchive opens a file, or stdin for "-". If file is a directory, it streams the contents as a tar archive.

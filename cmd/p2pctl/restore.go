@@ -15,6 +15,7 @@ import (
 	"github.com/pullonce/pullonce/internal/admin/adminapi"
 	"github.com/pullonce/pullonce/internal/admin/backupdir"
 	"github.com/pullonce/pullonce/internal/imageapi"
+	"github.com/pullonce/pullonce/internal/oci"
 )
 
 func newRestore(a *app) *cobra.Command {
@@ -184,12 +185,18 @@ func recoveryText(r adminapi.Recovery, number int) string {
 	for _, image := range r.Blocked {
 		fmt.Fprintf(&out, "skipped %s, which is blocked\n", image)
 	}
-	for _, image := range r.Lost {
-		fmt.Fprintf(&out, "still lost: %s\n", image)
-	}
+	out.WriteString(lostText(r.Lost))
 	if len(r.Lost)+len(r.Blocked) > 0 {
 		out.WriteString("Push or import the lost images again, or remove them and any blocked images " +
 			"with p2pctl image rm.\n")
+	}
+	return out.String()
+}
+
+func lostText(lost []oci.Image) string {
+	var out strings.Builder
+	for _, image := range lost {
+		fmt.Fprintf(&out, "still lost: %s\n", image)
 	}
 	return out.String()
 }

@@ -120,6 +120,8 @@ type Result struct {
 	RunsOn []string `json:"runs_on,omitempty"`
 	// Replaced lists the tags that an import moved to a different digest.
 	Replaced []Replacement `json:"replaced,omitempty"`
+	// Lost lists the images that are still lost after a repair, unless they are blocked.
+	Lost []oci.Image `json:"lost,omitempty"`
 	// RemovalRecorded indicates that the catalog has recorded a cached image's removal for the hosts that missed it.
 	RemovalRecorded bool `json:"removal_recorded,omitempty"`
 	// RestorableUntil is when the deletion of a hosted or imported image becomes permanent. It is zero if a catalog

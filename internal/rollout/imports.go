@@ -115,7 +115,8 @@ func (o *Operator) recordFailedImport(ctx context.Context, accepted []oci.Image,
 	o.deps.Catalog.Record(ctx, e)
 }
 
-// repair restores the content that the catalog lists from the archive r, and returns the restored images.
+// repair restores the content that the catalog lists from the archive r. It returns the restored images, and the
+// images that are still lost.
 func (o *Operator) repair(ctx context.Context, options imageapi.Import, r io.Reader) (out imageapi.Result, err error) {
 	if options.Replace || options.Name != "" {
 		return out, fmt.Errorf("%w options: a repair cannot replace or rename images", imageapi.ErrInvalid)
@@ -132,8 +133,14 @@ func (o *Operator) repair(ctx context.Context, options imageapi.Import, r io.Rea
 			"run p2pctl catalog restore first, or omit --repair", imageapi.ErrRefused)
 	}
 
+	lost, _, err := o.newExport().LostImages(ctx, names)
+	if err != nil {
+		return out, err
+	}
+
 	out.Images = withNames(names[:min(len(names), imageapi.MaxListed)])
-	out.Truncated = len(out.Images) < len(names)
+	out.Lost = lost[:min(len(lost), imageapi.MaxListed)]
+	out.Truncated = len(out.Images) < len(names) || len(out.Lost) < len(lost)
 	return out, nil
 }
 

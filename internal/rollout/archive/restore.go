@@ -64,13 +64,20 @@ func (s *Restore) Repair(ctx context.Context, x *Export) (out imageapi.Repaired,
 	}
 	out.Images = len(complete)
 
-	v, lost, err := x.Registry.LostImages(ctx, complete)
-	for _, image := range lost {
+	out.Lost, out.Blocked, err = x.LostImages(ctx, complete)
+	return out, err
+}
+
+// LostImages returns the farm's lost images, with the blocked images in a separate list. It does not check the images
+// in intact.
+func (x *Export) LostImages(ctx context.Context, intact []oci.Image) (lost, blocked []oci.Image, _ error) {
+	v, all, err := x.Registry.LostImages(ctx, intact)
+	for _, image := range all {
 		if _, isBlocked := x.listedTree(v, image); isBlocked {
-			out.Blocked = append(out.Blocked, image)
+			blocked = append(blocked, image)
 		} else {
-			out.Lost = append(out.Lost, image)
+			lost = append(lost, image)
 		}
 	}
-	return out, err
+	return lost, blocked, err
 }

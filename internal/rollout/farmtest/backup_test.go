@@ -63,6 +63,27 @@ func TestRepairChangesOnlyContent(t *testing.T) {
 	})
 }
 
+func TestRepairListsImagesThatStayLost(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		old := testfarm.RolloutFarm(t, 1)
+		app := testfarm.HostedAt(t, old.Nodes[0], "team/app")
+		app.PushSmallImage(1, "exported")
+		archive, _ := testfarm.ExportFrom(t, old, imageapi.Export{Hosted: true})
+		later := app.PushSmallImage(2, "later")
+		testfarm.BlockImage(t, old, app.Name+"@"+app.PushSmallImage(3, "blocked").Digest.String())
+		var backup bytes.Buffer
+		_, err := old.Nodes[0].Admin().BackUpCatalog(t.Context(), &backup)
+		testfarm.NoError(t, err)
+
+		f := testfarm.Start(t, testfarm.Options{Servers: 1})
+		testfarm.RestoreCatalog(t, f, adminapi.Restore{Backup: &backup})
+		lost := testfarm.ImportInto(t, f, archive, imageapi.Import{Repair: true}).Lost
+		if len(lost) != 1 || lost[0].Digest != later.Digest {
+			t.Errorf("lost images after the repair = %v; want only %s", lost, later.Digest)
+		}
+	})
+}
+
 // An export confirms the quorum when it begins, not for each of its files.
 func TestBackupSendsFewCatalogReads(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
