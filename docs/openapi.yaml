@@ -1980,6 +1980,8 @@ components:
           type: string
         retag:
           type: boolean
+        tag_deleted:
+          type: boolean
         time:
           format: date-time
           type: string

@@ -207,14 +207,19 @@ func (a *app) historyText(r imageapi.Result) string {
 			p.User = strings.TrimSpace(p.User + " (pin)")
 		}
 
+		by := ""
+		if p.RemovedBy != "" {
+			by = " by " + p.RemovedBy
+		}
+
 		if p.Blocked {
 			state = "blocked"
 		} else if p.Current {
 			state = "current"
-		} else if p.RemovedBy != "" {
-			state = "removed by " + p.RemovedBy
 		} else if p.Removed {
-			state = "removed"
+			state = "removed" + by
+		} else if p.TagDeleted {
+			state = "tag deleted" + by
 		}
 
 		name := a.digestText(p.Digest)

@@ -170,18 +170,23 @@ func (r *Registry) History(ctx context.Context, image oci.Image) ([]imageapi.Pus
 	}
 
 	history[0].Current = found
+	history[0].TagDeleted = !found
 	return history, nil
 }
 
 // Pushes returns the pushes of the images that match, with one entry for each tag. Each entry has a Name.
 func (r *Registry) Pushes(v catalog.View, matches func(oci.Image) bool) (pushes []imageapi.Push) {
+	hasLaterPush := map[oci.Image]bool{}
 	for _, p := range readPushes(slices.Collect(v.Settings(pushKeys, ""))) {
 		path, _, _ := strings.Cut(strings.TrimPrefix(p.key, pushKeys), "@")
 		for _, image := range withTags(nameOf(r.repository(path)), p.Digest, p.Tags) {
 			if matches(image) {
+				_, hasTag := v.Tag(path, image.Tag)
 				p.Name = image.ByTag()
+				p.TagDeleted = image.Tag != "" && !hasTag && !hasLaterPush[p.Name]
 				pushes = append(pushes, p.Push)
 			}
+			hasLaterPush[image.ByTag()] = true
 		}
 	}
 	return pushes

@@ -205,7 +205,9 @@ type Push struct {
 	Pin     bool       `json:"pin,omitempty"`     // the tag was pinned at this digest
 	// Name is the repository and tag of the push or pin. It is set only in the history of a digest.
 	Name oci.Image `json:"name,omitzero"`
-	// RemovedBy describes who removed the manifest, if that is recorded. It is hidden from deployers.
+	// TagDeleted is set on the last push of a tag that has been deleted since.
+	TagDeleted bool `json:"tag_deleted,omitempty"`
+	// RemovedBy describes who removed the manifest, or else the tag, if that is recorded. It is hidden from deployers.
 	RemovedBy string `json:"removed_by,omitempty"`
 	// EngineHosts selects the hosts whose engines pulled the image when it was pinned. It uses the syntax of
 	// Request.Hosts, except that "" means no hosts.

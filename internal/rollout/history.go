@@ -49,7 +49,7 @@ func recordEngines(v catalog.View, image oci.Image, q change) (actions []catalog
 			continue
 		}
 		if _, isHeld := heldPin(v, name); !isHeld {
-			actions = append(actions, recordPin(v, name.At(pin.Digest), q)...)
+			actions = append(actions, recordPin(v, name.At(pin.Digest), false, q)...)
 		}
 	}
 
@@ -57,11 +57,12 @@ func recordEngines(v catalog.View, image oci.Image, q change) (actions []catalog
 }
 
 // recordPin returns the action that adds a pin to its tag's history. It returns nil if a new history would exceed
-// maxPinHistories.
+// maxPinHistories. isMove indicates that the tag resolved to another digest until now. Such a pin always gets an entry,
+// even if it repeats the last pin, because a push or retag has come in between.
 //
 // If the pin replaces a hold, the held digest is recorded too. Holds are not recorded any earlier, so that a failed
 // deployment leaves no entry.
-func recordPin(v catalog.View, pin oci.Image, q change) []catalog.Action {
+func recordPin(v catalog.View, pin oci.Image, isMove bool, q change) []catalog.Action {
 	key := state.PinHistoryKeys + pin.ByTag().String()
 	history := parsePinHistory(v.Setting(key))
 	if len(history) == 0 && len(slices.Collect(v.Settings(state.PinHistoryKeys, ""))) >= maxPinHistories {
@@ -69,9 +70,9 @@ func recordPin(v catalog.View, pin oci.Image, q change) []catalog.Action {
 	}
 
 	if held, isHeld := heldPin(v, pin); isHeld {
-		history = withPin(v, history, pin.At(held.Digest), q)
+		history = withPin(v, history, pin.At(held.Digest), false, q)
 	}
-	history = withPin(v, history, pin, q)
+	history = withPin(v, history, pin, isMove, q)
 	if q.Engine {
 		history[0].EngineHosts = joinHosts(history[0].EngineHosts, q.Hosts.Text)
 	}
@@ -80,10 +81,10 @@ func recordPin(v catalog.View, pin oci.Image, q change) []catalog.Action {
 	return []catalog.Action{catalog.SetSetting{Key: key, Value: raw}}
 }
 
-// withPin adds pin's digest to the front of history, unless it is already the newest entry. It also updates the entry's
-// EngineHosts from the warm-up jobs for that digest.
-func withPin(v catalog.View, history []imageapi.Push, pin oci.Image, q change) []imageapi.Push {
-	if len(history) == 0 || history[0].Digest != pin.Digest {
+// withPin adds pin's digest to the front of history if isMove is set or the newest entry has another digest. It also
+// updates the entry's EngineHosts from the warm-up jobs for that digest.
+func withPin(v catalog.View, history []imageapi.Push, pin oci.Image, isMove bool, q change) []imageapi.Push {
+	if isMove || len(history) == 0 || history[0].Digest != pin.Digest {
 		history = slices.Insert(history, 0,
 			imageapi.Push{Digest: pin.Digest, Pin: true, Time: time.Now().UTC(), User: q.User, Node: q.Node})
 	}
@@ -125,17 +126,20 @@ func (o *Operator) History(ctx context.Context, q imageapi.Request) (out imageap
 	tag := images[0].ByTag()
 	out.Pins = o.describe(imageapi.Image{Name: tag}).Pins
 	out.History, err = o.history(ctx, p, tag)
-	o.addRemovers(ctx, q, audit.Filter{Image: oci.Image{Repository: tag.Repository}}, out.History)
+	o.addRemovers(ctx, q, audit.Filter{Image: tag}, out.History)
 	return out, err
 }
 
-// addRemovers sets RemovedBy in the history's removed entries, from the events that f selects. It does nothing for a
-// deployer, who may not read events.
+// addRemovers sets RemovedBy in the entries whose manifest or tag is gone, from the events that f selects. It does
+// nothing for a deployer, who may not read events.
 func (o *Operator) addRemovers(ctx context.Context, q imageapi.Request, f audit.Filter, history []imageapi.Push) {
-	if q.User != "" || !slices.ContainsFunc(history, func(entry imageapi.Push) bool { return entry.Removed }) {
+	isGone := func(entry imageapi.Push) bool { return entry.Removed || entry.TagDeleted }
+	if q.User != "" || !slices.ContainsFunc(history, isGone) {
 		return
 	}
 
+	name := f.Image
+	f.Image.Tag = "" // a manifest can also be removed by digest or under another tag
 	f.Actions = []audit.Action{audit.Delete, audit.Remove, audit.Expire}
 	events, _, _ := o.deps.Catalog.Events(ctx, f) // it fails only on an agent
 	removers := map[oci.Image]string{}
@@ -145,13 +149,17 @@ func (o *Operator) addRemovers(ctx context.Context, q imageapi.Request, f audit.
 			remover = "retention"
 		}
 		for _, image := range e.Images {
+			removers[image] = remover
 			removers[image.ByDigest()] = remover
 		}
 	}
 
 	for i, entry := range history {
+		image := cmp.Or(entry.Name, name).At(entry.Digest)
 		if entry.Removed {
-			history[i].RemovedBy = removers[cmp.Or(entry.Name, f.Image).At(entry.Digest).ByDigest()]
+			history[i].RemovedBy = removers[image.ByDigest()]
+		} else if entry.TagDeleted {
+			history[i].RemovedBy = removers[image]
 		}
 	}
 }

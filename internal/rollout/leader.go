@@ -165,9 +165,15 @@ func (l *leader) decideImage(v catalog.View, q change, n int) ([]catalog.Action,
 		}
 	}
 
+	served := old.Digest
+	if tag, _ := v.Tag(image.Repository.Path, image.Tag); !pinned && l.deps.Hosted.Hosts(image.Repository) {
+		served = tag.Digest
+	}
+	isMove := !served.IsZero() && served != image.Digest
+
 	put := q.recorded(catalog.PutPin{Name: name, Digest: image.Digest, Until: q.expiry()}, n, image)
 	record := updatePinRecord(v, image, q)
-	actions := slices.Concat([]catalog.Action{record, put}, unmarkHold(v, image), recordPin(v, image, q))
+	actions := slices.Concat([]catalog.Action{record, put}, unmarkHold(v, image), recordPin(v, image, isMove, q))
 	if pinned && old.Digest != image.Digest {
 		actions = append(actions, deleteWarmupJobs(v, image.At(old.Digest))...)
 	}
