@@ -2,12 +2,16 @@ package hosted
 
 import (
 	"context"
+	"encoding/json"
+	"errors"
 	"fmt"
+	"math"
 	"slices"
 	"strings"
 
 	"github.com/pullonce/pullonce/internal/audit"
 	"github.com/pullonce/pullonce/internal/catalog"
+	"github.com/pullonce/pullonce/internal/imageapi"
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
@@ -88,12 +92,22 @@ func (r *Registry) deletedNames(v catalog.View, actions []catalog.Action) (names
 }
 
 // transactRemoval is like transact, but records an operator's removal of image. The event names everything that the
-// actions delete, and is part of the first deletion.
+// actions delete, and is part of the first deletion. decide also sets *removed.
+//
+// A request is repeated with the same template e if the leader changes. The next attempt then extends the stored event.
+// If it finds nothing to remove, transactRemoval sets *removed to the result of the earlier attempt.
 func (r *Registry) transactRemoval(
-	ctx context.Context, image oci.Image, decide func(catalog.View) ([]catalog.Action, error),
+	ctx context.Context, image oci.Image, e audit.Event, removed *[]oci.Image,
+	decide func(catalog.View) ([]catalog.Action, error),
 ) error {
 	return r.transact(ctx, func(v catalog.View) ([]catalog.Action, error) {
+		e := e.Part(0, audit.Remove)
+		isRetry := json.Unmarshal(v.Setting(catalog.PutEvent(e).Key), &e) == nil
+
 		actions, err := decide(v)
+		if isRetry && errors.Is(err, oci.ErrNotFound) {
+			*removed, err = r.removedEarlier(v, e.Images)
+		}
 		if err != nil || len(actions) == 0 {
 			return nil, err
 		}
@@ -103,9 +117,15 @@ func (r *Registry) transactRemoval(
 			names = []deletedName{{image, 0}}
 		}
 
-		e := audit.New(ctx, audit.Remove)
+		isListed := map[oci.Image]bool{}
+		for _, name := range e.Images {
+			isListed[name] = true
+			isListed[name.ByDigest()] = true
+		}
 		for _, name := range names {
-			e.Images = append(e.Images, name.Image)
+			if !isListed[name.Image] {
+				e.Images = append(e.Images, name.Image)
+			}
 		}
 
 		first := names[0].position
@@ -115,6 +135,35 @@ func (r *Registry) transactRemoval(
 		actions[first] = catalog.WithEvent(actions[first], e)
 		return actions, nil
 	})
+}
+
+// removedEarlier returns the tags and manifests that an earlier attempt has removed, given the names in its event. It
+// returns imageapi.ErrRefused if that attempt ended after a manifest's last tag, but before the manifest itself.
+func (r *Registry) removedEarlier(v catalog.View, names []oci.Image) (removed []oci.Image, _ error) {
+	var manifests []oci.Image
+	for _, name := range names {
+		path := r.StorageOf(name.Repository).Path
+		_, isLive := v.Manifest(path, name.Digest)
+		hasDigest := func(t catalog.Tag) bool { return t.Digest == name.Digest }
+		isLeftOver := isLive && len(readDeletions(v, deletionKeys(path, name.Digest))) > 0 &&
+			!slices.ContainsFunc(v.Tags(path, "", math.MaxInt), hasDigest)
+		if isLeftOver {
+			return nil, fmt.Errorf("%w: a change of the catalog leader interrupted the removal: "+
+				"complete it with p2pctl image rm %s", imageapi.ErrRefused, name.ByDigest())
+		}
+
+		if name.Tag != "" {
+			removed = append(removed, name)
+		}
+		if !isLive && !slices.Contains(manifests, name.ByDigest()) {
+			manifests = append(manifests, name.ByDigest())
+		}
+	}
+
+	if len(removed)+len(manifests) == 0 {
+		return nil, oci.ErrNotFound
+	}
+	return append(removed, manifests...), nil
 }
 
 func isUnpin(action catalog.Action) bool {

@@ -64,9 +64,9 @@ func (r *Registry) Retag(ctx context.Context, image oci.Image, node string, e au
 // tag are also kept. Restore can undo the removal. The result lists the deleted tags and top-level manifest.
 //
 // Remove must be called on the catalog leader. It returns imageapi.ErrRefused if the image is pinned, or if it is
-// specified by digest and an index references it.
-func (r *Registry) Remove(ctx context.Context, image oci.Image) (removed []oci.Image, err error) {
-	err = r.transactRemoval(ctx, image, func(v catalog.View) ([]catalog.Action, error) {
+// specified by digest and an index references it. e is the template for the event.
+func (r *Registry) Remove(ctx context.Context, image oci.Image, e audit.Event) (removed []oci.Image, err error) {
+	err = r.transactRemoval(ctx, image, e, &removed, func(v catalog.View) ([]catalog.Action, error) {
 		g := newGraph(v, image.Repository)
 		if t, _ := v.Tag(image.Repository.Path, image.Tag); image.Tag != "" && image.Digest.IsZero() {
 			image.Digest = t.Digest

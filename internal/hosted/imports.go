@@ -109,9 +109,9 @@ func (r *Registry) SetTags(ctx context.Context, images []oci.Image, node string,
 // image.Digest. The manifests are deleted too, unless other imports need them.
 //
 // RemoveImport returns the deleted tags and manifests, or oci.ErrNotFound if image was not imported. It must be called
-// on the catalog leader.
-func (r *Registry) RemoveImport(ctx context.Context, image oci.Image) (removed []oci.Image, err error) {
-	err = r.transactRemoval(ctx, image, func(v catalog.View) (actions []catalog.Action, _ error) {
+// on the catalog leader. e is the template for the event.
+func (r *Registry) RemoveImport(ctx context.Context, image oci.Image, e audit.Event) (removed []oci.Image, err error) {
+	err = r.transactRemoval(ctx, image, e, &removed, func(v catalog.View) (actions []catalog.Action, _ error) {
 		g := newGraph(v, r.StorageOf(image.Repository))
 		pins, tags, err := g.selectImport(image)
 		if err != nil {

@@ -254,12 +254,12 @@ func TestRetentionTreatsSignedIndexAsUnit(t *testing.T) {
 		}
 		p.checkRetain("2 2.arm 2.sbom 2.sig 3 3.arm 3.sbom 3.sig base")
 
-		_, err := p.r.Remove(p.t.Context(), oci.Image{Repository: app, Digest: p.named["base"].Digest})
+		err := p.tryRemove(p.t.Context(), oci.Image{Repository: app, Digest: p.named["base"].Digest})
 		if !errors.Is(err, imageapi.ErrRefused) {
 			p.t.Errorf("Remove(platform manifest) = %v; want ErrRefused", err)
 		}
 
-		_, err = p.r.Remove(p.t.Context(), oci.Image{Repository: app, Tag: "v2"})
+		err = p.tryRemove(p.t.Context(), oci.Image{Repository: app, Tag: "v2"})
 		p.must(err)
 		p.checkManifests("3 3.arm 3.sbom 3.sig base")
 	})
@@ -334,7 +334,7 @@ func TestPinBlocksOverwriteAndDelete(t *testing.T) {
 		p.pin("stable", "1")
 
 		ctx := p.t.Context()
-		_, removeErr := p.r.Remove(ctx, oci.Image{Repository: app, Tag: "stable"})
+		removeErr := p.tryRemove(ctx, oci.Image{Repository: app, Tag: "stable"})
 		for what, err := range map[string]error{
 			"PutManifest":    p.tryPut("2", oci.Manifest{}, "v2", "stable"),
 			"Remove":         removeErr,
@@ -450,7 +450,7 @@ func TestRemoveIndexKeepsPreexistingImages(t *testing.T) {
 		p.must(p.tryPut("evil", oci.Manifest{Manifests: listed}, "v1", "latest"))
 		p.push("evil.sig", "sha256-"+p.named["evil"].Digest.Hex()+".sig")
 
-		_, err := p.r.Remove(p.t.Context(), oci.Image{Repository: app, Digest: p.named["evil"].Digest})
+		err := p.tryRemove(p.t.Context(), oci.Image{Repository: app, Digest: p.named["evil"].Digest})
 		p.must(err)
 		p.checkManifests("1 1.arm 1.sbom 1.sig 2 base")
 	})
@@ -503,7 +503,7 @@ func TestRemoveIndexThatListsItsSubject(t *testing.T) {
 		p.push("1", "latest")
 		p.must(p.tryPut("evil", oci.Manifest{Manifests: []oci.Descriptor{p.named["1"]}, Subject: new(p.named["1"])},
 			"latest"))
-		_, err := p.r.Remove(p.t.Context(), oci.Image{Repository: app, Digest: p.named["evil"].Digest})
+		err := p.tryRemove(p.t.Context(), oci.Image{Repository: app, Digest: p.named["evil"].Digest})
 		p.must(err)
 		p.checkManifests("1")
 	})
@@ -576,7 +576,7 @@ func TestDeletedTagKeepsVersionsIfImageRemains(t *testing.T) {
 	withRetention(t, keepRule("*", 2, 2), func(p *repository) {
 		p.push("good", "latest")
 		p.push("bad", "latest", "build-2")
-		_, err := p.r.Remove(p.t.Context(), oci.Image{Repository: app, Tag: "latest"})
+		err := p.tryRemove(p.t.Context(), oci.Image{Repository: app, Tag: "latest"})
 		p.must(err)
 
 		p.retainLater("bad good")

@@ -2,6 +2,7 @@ package hosted_test
 
 import (
 	"bytes"
+	"context"
 	"errors"
 	"fmt"
 	"slices"
@@ -37,8 +38,12 @@ func (p *repository) signatureTag(name string) string {
 
 func (p *repository) discard(image oci.Image) {
 	p.t.Helper()
-	_, err := p.r.Remove(p.t.Context(), image)
-	p.must(err)
+	p.must(p.tryRemove(p.t.Context(), image))
+}
+
+func (p *repository) tryRemove(ctx context.Context, image oci.Image) error {
+	_, err := p.r.Remove(ctx, image, audit.New(ctx, audit.Remove))
+	return err
 }
 
 func (p *repository) restore(image oci.Image) error {
@@ -253,7 +258,7 @@ func TestRestoreAfterInterruptedTransaction(t *testing.T) {
 						err = p.restore(p.image("v1"))
 					} else {
 						p.f.failAfter = n
-						_, err = p.r.Remove(p.t.Context(), p.image("v1"))
+						err = p.tryRemove(p.t.Context(), p.image("v1"))
 					}
 					isDone = err == nil
 

@@ -270,9 +270,9 @@ func (l *leader) remove(ctx context.Context, q change) (removed []oci.Image, err
 	image := q.Images[0]
 	switch {
 	case q.Kind == changeRemoveImport:
-		removed, err = l.deps.Hosted.RemoveImport(ctx, image)
+		removed, err = l.deps.Hosted.RemoveImport(ctx, image, q.Event)
 	case l.deps.Hosted.Hosts(image.Repository):
-		removed, err = l.deps.Hosted.Remove(ctx, image)
+		removed, err = l.deps.Hosted.Remove(ctx, image, q.Event)
 	default:
 		removed = []oci.Image{image.ByDigest()}
 		err = l.transact(ctx, func(v catalog.View) ([]catalog.Action, error) {

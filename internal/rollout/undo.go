@@ -10,6 +10,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"github.com/pullonce/pullonce/internal/audit"
 	"github.com/pullonce/pullonce/internal/catalog"
 	"github.com/pullonce/pullonce/internal/catalog/state"
 	"github.com/pullonce/pullonce/internal/imageapi"
@@ -182,7 +183,7 @@ func (l *leader) erase(ctx context.Context, image oci.Image) (*rolloutpb.ChangeR
 		err = l.checkNotKept(ctx, image)
 	}
 	if err == nil && isLive {
-		removal := change{Kind: changeRemoveImport, Images: []oci.Image{image}}
+		removal := change{Kind: changeRemoveImport, Images: []oci.Image{image}, Event: audit.New(ctx, audit.Remove)}
 		if l.deps.Hosted.Hosts(image.Repository) {
 			removal.Kind = changeRemove
 		}

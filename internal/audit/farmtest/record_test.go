@@ -474,3 +474,63 @@ func TestOnlyOperatorsOnServersReadEvents(t *testing.T) {
 		}
 	})
 }
+
+// The leader stops while it replicates the removal of many tags, so the next leader gets the request again.
+func TestRetriedRemovalHasOneEvent(t *testing.T) {
+	for name, after := range map[string]time.Duration{
+		"partly applied": 510 * time.Millisecond,
+		"fully applied":  590 * time.Millisecond,
+	} {
+		t.Run(name, func(t *testing.T) {
+			testfarm.Test(t, func(t *testing.T) { interruptRemoval(t, after) })
+		})
+	}
+}
+
+// interruptRemoval removes an image, and kills the leader after the given time.
+func interruptRemoval(t *testing.T, after time.Duration) {
+	const tags = 200 // Raft replicates 256 entries at a time, and each tag needs two
+	f := testfarm.Start(t, testfarm.Options{Servers: 3, Change: func(_ int, c *node.Config) {
+		c.Catalog.Heartbeat = 500 * time.Millisecond // the election must end before the last retry
+		c.Catalog.Lease = c.Catalog.Heartbeat
+	}})
+	leader := f.Nodes[0].Leader()
+	n := f.Others(leader)[0]
+	h := testfarm.HostedAt(t, leader, "team/app")
+	image := h.PushSmallImage(1, "0")
+	path := "/manifests/" + image.Digest.String()
+	var all []string
+	for i := range tags {
+		all = append(all, fmt.Sprint("tag=", i))
+	}
+	for query := range slices.Chunk(all, 50) {
+		h.Want(http.StatusCreated, http.MethodPut, path+"?"+strings.Join(query, "&"), bytes.NewReader(image.Raw),
+			"Content-Type", image.MediaType)
+	}
+	for _, other := range f.Others(leader) {
+		f.Network.SetPath(leader.Host, other.Host, simnet.Path{Rate: 200_000})
+	}
+
+	removed := make(chan error, 1)
+	go func() {
+		q := imageapi.Request{Images: []string{app + "@" + image.Digest.String()}}
+		_, err := n.Admin().RunImageCommand(t.Context(), imageapi.Remove, q)
+		removed <- err
+	}()
+	time.Sleep(after)
+	f.Kill(leader)
+	testfarm.NoError(t, <-removed)
+
+	h.At(n).Want(http.StatusNotFound, http.MethodHead, path, nil)
+	list, err := n.Admin().Events(t.Context(), adminapi.EventQuery{})
+	testfarm.NoError(t, err)
+	var names []int
+	for _, e := range list.Events {
+		if e.Action == audit.Remove {
+			names = append(names, len(e.Images))
+		}
+	}
+	if !slices.Equal(names, []int{tags}) {
+		t.Errorf("number of names in each removal = %v; want [%d]", names, tags)
+	}
+}
