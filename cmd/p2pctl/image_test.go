@@ -73,3 +73,18 @@ func TestPullLineMovesTagOfContainers(t *testing.T) {
 		}
 	}
 }
+
+func TestHistoryTextReportsDeletions(t *testing.T) {
+	for want, entry := range map[string]imageapi.Push{
+		"tag deleted":       {TagDeleted: true},
+		"tag deleted by ci": {TagDeleted: true, RemovedBy: "ci"},
+		"removed by ci":     {TagDeleted: true, Removed: true, RemovedBy: "ci"},
+	} {
+		entry.Digest = oci.FromBytes("sha256", []byte("image"))
+		a := &app{withHostNames: func(text string) string { return text }}
+		got := a.historyText(imageapi.Result{History: []imageapi.Push{entry}})
+		if !strings.HasSuffix(got, "  "+want+"\n") {
+			t.Errorf("historyText(%+v) = %q; want the state %q", entry, got, want)
+		}
+	}
+}
