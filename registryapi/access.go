@@ -77,6 +77,7 @@ func (h *Handler) withCaller(r *http.Request) (*http.Request, error) {
 
 	c := auth.Caller{Authorization: credential, UsesFarmName: h.usesFarmName(r), Arrived: time.Now()}
 	c.SkipsKnownImages = wire.SkipsKnownImages(r.UserAgent())
+	c.CopiesReferrers = wire.CopiesReferrers(r.UserAgent())
 	if remote, err := netip.ParseAddrPort(r.RemoteAddr); err == nil {
 		c.Address = remote.Addr()
 	}

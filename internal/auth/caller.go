@@ -18,6 +18,9 @@ type Caller struct {
 	// SkipsKnownImages reports whether the client uploads nothing if a HEAD request finds the manifest that it is
 	// pushing.
 	SkipsKnownImages bool
+	// CopiesReferrers reports whether the client may be copying an image, and would drop the referrers that a list
+	// omits.
+	CopiesReferrers bool
 	// Granted reports whether the request carries the secret that lets this host's p2pengine access the requested
 	// repository.
 	Granted bool

@@ -272,7 +272,7 @@ func (m *Mirror) Tags(ctx context.Context, repo oci.Repository, n int, last stri
 
 // Referrers returns an index of the manifests in repo whose subject is d, for the caller in ctx. A non-empty
 // artifactType filters the result if the upstream supports filtering. During an outage, Referrers returns an empty,
-// stale list if the farm has none cached.
+// stale list if the farm has none cached, unless the caller copies referrers.
 func (m *Mirror) Referrers(ctx context.Context, repo oci.Repository, d oci.Digest, artifactType string) (Page, error) {
 	return m.backendFor(ctx, record.ReferrersKey(repo, d, artifactType)).referrers(ctx)
 }

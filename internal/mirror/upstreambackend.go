@@ -228,6 +228,9 @@ func (s upstreamBackend) referrers(ctx context.Context) (Page, error) {
 	if !isOutage(err) && !errors.Is(err, oci.ErrInconclusive) {
 		return page, err
 	}
+	if isOutage(err) && auth.CallerOf(ctx).CopiesReferrers {
+		return Page{}, err
+	}
 
 	// Before returning an empty list, check that the client may read the subject manifest (P6).
 	if _, err := s.m.access.authorized(ctx, record.DigestKey(s.Repo, s.Ref.Digest)); err != nil {

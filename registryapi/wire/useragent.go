@@ -28,6 +28,11 @@ func SkipsKnownImages(userAgent string) bool {
 		hasAnyPrefix(userAgent, []string{"kaniko/", "oras", "regclient/"})
 }
 
+// CopiesReferrers reports whether a User-Agent header identifies a tool that can copy an image with its referrers.
+func CopiesReferrers(userAgent string) bool {
+	return hasAnyPrefix(userAgent, []string{"oras", "regclient/"})
+}
+
 func hasAnyPrefix(text string, prefixes []string) bool {
 	return slices.ContainsFunc(prefixes, func(prefix string) bool { return strings.HasPrefix(text, prefix) })
 }
