@@ -34,6 +34,8 @@ nav:
       - docs/how-it-works.md
       - docs/demo.md
       - docs/docker.md
+      - docs/containerd.md
+      - docs/podman.md
       - docs/kubernetes.md
       - docs/ansible.md
       - docs/checklist.md

@@ -221,7 +221,7 @@ func TestSetupFollowsLaterSettings(t *testing.T) {
 	h.run("p2pctl setup --hosted --reload-timeout 3m")
 
 	u := e.addPublic(t, "docker.io")
-	ctr := strings.ReplaceAll(docpage.Read(t, "../../docs/hosted.md").Take("ctr images"), "sudo ", "")
+	ctr := strings.ReplaceAll(docpage.Read(t, "../../docs/containerd.md").Take("ctr images"), "sudo ", "")
 	h.run("ctr images pull --hosts-dir /etc/containerd/certs.d " + u.name + " && ctr images tag " + u.name +
 		" farm.internal/team/app:1")
 	h.run("set -e\n" + strings.ReplaceAll(ctr, "--user alice", "--user alice:long-secret"))

@@ -113,8 +113,8 @@ func newGuideFarm(t *testing.T, w *world, size int) *guideFarm {
 		dockerPush: page.Take("docker login"),
 		addPuller:  page.Take("user add puller"),
 		dockerPull: page.Take("docker pull"),
-		hostsTOML:  docpage.Read(t, "../../docs/engines.md").Take("/v2/farm.internal"),
-		ctr:        page.Take("ctr images"),
+		hostsTOML:  docpage.Read(t, "../../docs/containerd.md").Take("/v2/farm.internal"),
+		ctr:        docpage.Read(t, "../../docs/containerd.md").Take("ctr images"),
 	}
 
 	for _, h := range f.hosts { // like the package, let setup share a certificate with the node
@@ -242,7 +242,7 @@ func (f *guideFarm) containersTools(s *shell) (podman, buildah, skopeo guideClie
 
 	s.run(f.setup, "podman uses the mirror")
 
-	commands := f.page.Take("podman login")
+	commands := docpage.Read(f.t, "../../docs/podman.md").Take("podman login")
 	client := func(program string) guideClient {
 		commands := strings.ReplaceAll(commands, "podman", program)
 		return guideClient{

@@ -253,7 +253,7 @@ const containerdConfig = `version = 3
 // containerd17Node is the node that runs containerd 1.7. All other nodes run containerd 2.
 const containerd17Node = "n1"
 
-// containerd17Config holds test settings that are appended to the containerd 1.7 example in docs/kubernetes.md.
+// containerd17Config holds test settings that are appended to the containerd 1.7 example in docs/containerd.md.
 const containerd17Config = `
 [plugins.'io.containerd.grpc.v1.cri']
   sandbox_image = 'docker.io/library/pause:1'
@@ -271,7 +271,7 @@ func (c *cluster) containerdFor(t *testing.T, node string) (path, config string)
 	}
 
 	path = filepath.Dir(tool(t, "docker-26/containerd")) + ":" + c.tools
-	config = docpage.Read(t, "../../docs/kubernetes.md").Take("version = 2")
+	config = docpage.Read(t, "../../docs/containerd.md").Take("version = 2")
 	return path, config + fmt.Sprintf(containerd17Config, c.tools)
 }
 

@@ -150,9 +150,9 @@ func TestFastStartSetupAndUndo(t *testing.T) {
 }
 
 func TestFastStartConfigMatchesDocs(t *testing.T) {
-	page, err := os.ReadFile("../../../docs/fast-start.md")
+	page, err := os.ReadFile("../../../docs/containerd.md")
 	must(t, err)
-	guide := regexp.MustCompile("(?s)```toml\n(.*?)```").FindStringSubmatch(string(page))[1]
+	guide := regexp.MustCompile("(?s)```toml\n(version = 3\n.*?)```").FindStringSubmatch(string(page))[1]
 	oldKernelGuide := regexp.MustCompile(`.*only with Linux 5.19.*`).ReplaceAllString(guide, "")
 
 	for kernel, text := range map[string]string{"5.19.0": guide, "5.15.0": oldKernelGuide} {
@@ -166,7 +166,7 @@ func TestFastStartConfigMatchesDocs(t *testing.T) {
 		_, err := toml.DecodeFile(f.path(configFile), &got)
 		must(t, errors.Join(err, toml.Unmarshal([]byte(text), &want)))
 		if !reflect.DeepEqual(got, want) {
-			t.Errorf("containerd configuration on Linux %s = %v; want %v, as in docs/fast-start.md", kernel, got, want)
+			t.Errorf("containerd configuration on Linux %s = %v; want %v, as in docs/containerd.md", kernel, got, want)
 		}
 	}
 }

@@ -20,7 +20,7 @@ func TestSetupAcceptsConvertedRegistryMirrors(t *testing.T) {
 		t.Fatalf("%s has no heading %q", guide, heading)
 	}
 
-	page := docpage.Read(t, guide)
+	page := docpage.Read(t, "../../../docs/containerd.md")
 	legacy := page.Take("registry.mirrors")
 	e, config := engineWith(t, "containerd", "config.toml", legacy)
 	_, err = e.Plan(t.Context(), mirror)
@@ -44,7 +44,7 @@ func TestSetupAcceptsConvertedRegistryMirrors(t *testing.T) {
 // The guide's file for a registry without mirrors ends with an empty [host] table. It must stay valid when setup adds
 // the node to it.
 func TestSetupAddsNodeToConvertedTLSSettings(t *testing.T) {
-	converted := docpage.Read(t, "../../../docs/engines.md").Take("\n[host]\n")
+	converted := docpage.Read(t, "../../../docs/containerd.md").Take("\n[host]\n")
 	e, _ := engineWith(t, "containerd", "config.toml", "version = 2\n")
 	hosts := filepath.Join(e.Dir, "certs.d/registry.example.com/hosts.toml")
 	must(t, os.MkdirAll(filepath.Dir(hosts), 0o755))
