@@ -12,13 +12,13 @@ import (
 	"github.com/pullonce/pullonce/test/systemtest"
 )
 
-// The changelog's upgrade step keeps anonymous pulls working during and after an upgrade, and opens no restricted
+// The step in upgrade.md keeps anonymous pulls working during and after an upgrade, and opens no restricted
 // repository. Without the step, an upgraded server also ends anonymous pulls on an agent of the previous release (P12).
 func TestUpgradeStepKeepsAnonymousPulls(t *testing.T) {
 	systemtest.OnlyLong(t, "it builds the previous release")
 	t.Parallel()
 	previous := buildPreviousRelease(t)
-	step := docpage.Read(t, "../../CHANGELOG.md").Take("who: anonymous")
+	step := docpage.Read(t, "../../docs/upgrade.md").Take("who: anonymous")
 	const secretRule = "- {match: farm.internal/team/secret, who: alice, allow: [read, write]}\n"
 
 	for _, c := range []struct {
