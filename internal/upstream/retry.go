@@ -29,8 +29,8 @@ type transient struct {
 func (t *transient) Unwrap() error { return t.error }
 
 // A budget limits the total number of attempts for one request. Retries, token renewals, expired redirects, resumes and
-// the fallback from HEAD to GET all share the budget, so their limits do not multiply. See docs/protocol.md for all
-// retry mechanisms.
+// the fallback from HEAD to GET all share the budget, so their limits do not multiply. See docs/protocol.md for
+// other retry mechanisms.
 //
 // A new request is retried up to Config.Retries times, and only for transient errors, because its caller may have
 // another source. An open Stream is costlier to abandon, so it gets Config.Resumes attempts and also waits out short
