@@ -188,7 +188,10 @@ func invokeAll[Q, R proto.Message](
 // invokeLeader calls the catalog leader. It retries up to twice if the leader is changing or unreachable.
 func invokeLeader[Q, R proto.Message](ctx context.Context, cl *client, c call[Q, R], q Q) (r R, err error) {
 	for attempt := 1; ; attempt++ {
-		// Refresh the plan first. This blocks until any election in progress has finished.
+		// Only a leader reports the index, so this blocks until any election in progress has finished.
+		if _, err := cl.deps.Catalog.Index(ctx); err != nil {
+			return r, err
+		}
 		if err := cl.follower.fresh(ctx).err; err != nil {
 			return r, err
 		}
