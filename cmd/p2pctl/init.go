@@ -19,6 +19,7 @@ import (
 	"github.com/pullonce/pullonce/internal/admin/adminapi"
 	"github.com/pullonce/pullonce/internal/farm/trust/token"
 	"github.com/pullonce/pullonce/internal/support/atomicfile"
+	"github.com/pullonce/pullonce/internal/support/filestat"
 )
 
 // Names of the files that p2pctl init --dir writes.
@@ -87,7 +88,7 @@ func loadOrCreateTokens(dir string, fresh token.Token) (server, agent token.Toke
 
 	serverPath := filepath.Join(dir, serverTokenFile)
 	agentPath := filepath.Join(dir, agentTokenFile)
-	if exists(agentPath) && !exists(serverPath) {
+	if filestat.Exists(agentPath) && !filestat.Exists(serverPath) {
 		return server, agent, fmt.Errorf(
 			"%s exists, but the matching %s is missing: restore the missing file, or use another directory",
 			agentPath, serverTokenFile)
@@ -114,15 +115,10 @@ func loadOrCreateTokens(dir string, fresh token.Token) (server, agent token.Toke
 	return server, agent, nil
 }
 
-func exists(path string) bool {
-	_, err := os.Stat(path)
-	return err == nil
-}
-
 // loadOrCreateToken returns the token stored at path. If the file does not exist, it is created with the supplied
 // token. Creation is atomic, so concurrent runs all get the same token.
 func loadOrCreateToken(path string, fresh token.Token) (token.Token, error) {
-	if !exists(path) {
+	if !filestat.Exists(path) {
 		temp, err := os.CreateTemp(filepath.Dir(path), ".token") // CreateTemp uses mode 0600
 		if err != nil {
 			return token.Token{}, err

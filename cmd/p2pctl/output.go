@@ -15,6 +15,7 @@ import (
 
 	"github.com/pullonce/pullonce/internal/admin/adminapi"
 	"github.com/pullonce/pullonce/internal/imageapi"
+	"github.com/pullonce/pullonce/internal/support/filestat"
 )
 
 // writeJSON writes v as indented JSON. Package json escapes only the control characters below the space, so writeJSON
@@ -144,14 +145,7 @@ func wrap(text string, width int) string {
 func useColour(w io.Writer) bool { return os.Getenv("NO_COLOR") == "" && isTerminal(w) }
 
 // isTerminal reports whether w is a terminal that supports control sequences.
-func isTerminal(w io.Writer) bool {
-	f, ok := w.(*os.File)
-	if !ok || os.Getenv("TERM") == "dumb" {
-		return false
-	}
-	info, err := f.Stat()
-	return err == nil && info.Mode()&os.ModeCharDevice != 0
-}
+func isTerminal(w io.Writer) bool { return os.Getenv("TERM") != "dumb" && filestat.IsCharDevice(w) }
 
 func warningText(text string, colour bool) string {
 	return red("warning: "+printable(text), colour) + "\n"

@@ -24,6 +24,7 @@ import (
 	"github.com/pullonce/pullonce/internal/blobstore"
 	"github.com/pullonce/pullonce/internal/config"
 	"github.com/pullonce/pullonce/internal/engine/engineconfig"
+	"github.com/pullonce/pullonce/internal/support/filestat"
 	"github.com/pullonce/pullonce/internal/support/helptext"
 	"github.com/pullonce/pullonce/internal/support/hostnet"
 	"github.com/pullonce/pullonce/internal/support/version"
@@ -239,19 +240,9 @@ func annotateStartupError(ctx context.Context, cfg config.Config, err error) err
 // and JSON otherwise.
 func newLogger(cfg config.Log, w io.Writer) *slog.Logger {
 	options := &slog.HandlerOptions{Level: cfg.Level}
-	autoJSON := cfg.Format == "auto" && !isTerminal(w)
+	autoJSON := cfg.Format == "auto" && !filestat.IsCharDevice(w)
 	if cfg.Format == "json" || autoJSON {
 		return slog.New(slog.NewJSONHandler(w, options))
 	}
 	return slog.New(slog.NewTextHandler(w, options))
-}
-
-// isTerminal reports whether w is a terminal or another character device.
-func isTerminal(w io.Writer) bool {
-	f, ok := w.(*os.File)
-	if !ok {
-		return false
-	}
-	info, err := f.Stat()
-	return err == nil && info.Mode()&os.ModeCharDevice != 0
 }

@@ -119,19 +119,10 @@ func takenPort(addresses []string, taken []netip.AddrPort) uint16 {
 	for _, address := range addresses {
 		wanted, _ := netip.ParseAddrPort(address) // an empty address yields port 0
 		for _, other := range taken {
-			overlaps := covers(wanted.Addr(), other.Addr()) || covers(other.Addr(), wanted.Addr())
-			if overlaps && wanted.Port() == other.Port() {
+			if hostnet.Covers(wanted, other) || hostnet.Covers(other, wanted) {
 				return wanted.Port()
 			}
 		}
 	}
 	return 0
-}
-
-// covers reports whether a socket bound to address a also receives traffic sent to address b.
-func covers(a, b netip.Addr) bool {
-	if a == netip.IPv4Unspecified() {
-		return b.Is4()
-	}
-	return a == b || a == netip.IPv6Unspecified()
 }

@@ -18,6 +18,7 @@ import (
 	"github.com/pullonce/pullonce/internal/engine/engineconfig"
 	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/internal/rollout/p2pengineapi"
+	"github.com/pullonce/pullonce/internal/support/filestat"
 )
 
 // docker is the driver for Docker. It supports both the classic and the containerd image store.
@@ -46,7 +47,7 @@ func (d *docker) describe(ctx context.Context, m engineconfig.Mirror) (setup, er
 	d.containerdStore.Store(slices.Contains(info.DriverStatus,
 		[2]string{"driver-type", "io.containerd.snapshotter.v1"}))
 
-	ownContainerd := exists(filepath.Join(info.DockerRootDir, "containerd", "daemon"))
+	ownContainerd := filestat.Exists(filepath.Join(info.DockerRootDir, "containerd", "daemon"))
 	if d.containerdStore.Load() && !ownContainerd {
 		s.storageDir = "/var/lib/containerd" // assume the default, because Docker does not report it
 	}

@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"net/netip"
-	"os"
 	"slices"
 	"strings"
 	"time"
@@ -97,11 +96,6 @@ func connectEngine(ctx context.Context, socket, hostsDir string) (driver, error)
 			socket, httpErr, criErr)
 	}
 	return d, nil
-}
-
-func exists(path string) bool {
-	_, err := os.Stat(path)
-	return err == nil
 }
 
 func knownEngine(name string) engineconfig.Engine {

@@ -214,7 +214,7 @@ func (a *accessControl) refreshWithCredentials(
 	ctx context.Context, caller auth.Caller, k cacheKey, stale entry,
 ) (entry, error) {
 	resolved, err := a.logIn(ctx, caller, k, nil)
-	if isOutage(err) || isDenial(err) {
+	if isOutage(err) || oci.IsDenial(err) {
 		return stale, nil
 	}
 	if err != nil {

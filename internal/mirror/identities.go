@@ -141,7 +141,7 @@ func (u *Upstreams) tryIdentities(
 			return e, nil
 		}
 
-		if who.ifPublic && isDenial(err) {
+		if who.ifPublic && oci.IsDenial(err) {
 			err = anonymousErr
 		}
 		if who.client != "" && errors.Is(err, oci.ErrUnauthorized) {
@@ -250,7 +250,7 @@ func (u *Upstreams) recordRejection(k cacheKey, r rejection) {
 // may deny access to lists and individual layers even in public repositories.
 func isRepositoryDenial(k cacheKey, err error) bool {
 	forbiddenLayer := k.Kind == tracker.StatBlob && errors.Is(err, oci.ErrDenied)
-	return isDenial(err) && !k.IsList() && !forbiddenLayer
+	return oci.IsDenial(err) && !k.IsList() && !forbiddenLayer
 }
 
 // isShared reports whether repo is configured as shared, so that any client may read it using the farm's credentials.

@@ -27,10 +27,6 @@ func isBareLimit(err error) bool {
 	return ok && limit.Bare
 }
 
-func isDenial(err error) bool {
-	return errors.Is(err, oci.ErrUnauthorized) || errors.Is(err, oci.ErrDenied)
-}
-
 func isMissing(err error) bool {
 	return errors.Is(err, oci.ErrNotFound) || errors.Is(err, oci.ErrNameUnknown)
 }
@@ -78,7 +74,7 @@ func (n *resolver) isInconclusive(ctx context.Context, k cacheKey, err error) bo
 		return k.IsRepoLink() && n.policy.IsPinned(k.Repo, k.Ref.Digest)
 	case isMissing(err):
 		return n.isKept(k)
-	case isDenial(err) && n.deniesFarm(ctx, k, err):
+	case oci.IsDenial(err) && n.deniesFarm(ctx, k, err):
 		return true
 	}
 

@@ -351,7 +351,7 @@ func (s upstreamBackend) wantBlob(_ context.Context, inManifest int64) (transfer
 // explainDenial converts an upstream 401 or 403 into an oci.ErrDenied with advice for the operator. Other errors are
 // returned unchanged.
 func explainDenial(repo oci.Repository, err error) error {
-	if !isDenial(err) {
+	if !oci.IsDenial(err) {
 		return err
 	}
 	return fmt.Errorf("%w: %s is private or does not exist, and no entry in upstreams.%s.credentials grants access",

@@ -138,6 +138,9 @@ func ScopeOf(err error) Scope {
 	return ScopeAll
 }
 
+// IsDenial reports whether err is or wraps ErrUnauthorized or ErrDenied.
+func IsDenial(err error) bool { return errors.Is(err, ErrUnauthorized) || errors.Is(err, ErrDenied) }
+
 // IsRejection reports whether err means that the upstream denied access or did not find the content.
 func IsRejection(err error) bool {
 	return ScopeOf(err) == ScopeAddress || ScopeOf(err) == ScopeRepository

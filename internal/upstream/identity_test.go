@@ -65,10 +65,6 @@ func read(ctx context.Context, c *upstream.Client, path string, d oci.Digest) er
 	return errors.Join(err, body.Close())
 }
 
-func isAuthError(err error) bool {
-	return errors.Is(err, oci.ErrUnauthorized) || errors.Is(err, oci.ErrDenied)
-}
-
 func TestIdentityDeterminesPermissions(t *testing.T) {
 	for _, basic := range []bool{false, true} {
 		h, private, public := startAuthHub(t, func(cfg *hub.Config) { cfg.Basic = basic })
@@ -97,7 +93,7 @@ func TestIdentityDeterminesPermissions(t *testing.T) {
 			{"farm identity after rejected clients", upstream.Farm(), secretRepo, private, true},
 		} {
 			err := read(t.Context(), farm.As(row.identity), row.path, row.blob)
-			if row.want && err != nil || !row.want && !isAuthError(err) {
+			if row.want && err != nil || !row.want && !oci.IsDenial(err) {
 				t.Errorf("Basic auth = %v, identity = %s: download from %s returned %v; want access allowed = %v",
 					basic, row.name, row.path, err, row.want)
 			}
@@ -282,7 +278,7 @@ func TestIdentityIsolatesConcurrentClients(t *testing.T) {
 			wg.Go(func() {
 				err := read(t.Context(), c.As(upstream.ClientIdentity(basicOf(name, users[name]))), "of/"+owner,
 					blobs[owner])
-				if owner == name && err != nil || owner != name && !isAuthError(err) {
+				if owner == name && err != nil || owner != name && !oci.IsDenial(err) {
 					t.Errorf("download as %s from %s's repository returned %v; want access for the owner only",
 						name, owner, err)
 				}
@@ -310,7 +306,7 @@ func TestRedirectCacheIsPerIdentity(t *testing.T) {
 		"user without access": upstream.ClientIdentity(basicOf("bob", "b")),
 		"forged token":        upstream.ClientIdentity("Bearer x"),
 	} {
-		if err := read(t.Context(), farm.As(identity), secretRepo, private); !isAuthError(err) {
+		if err := read(t.Context(), farm.As(identity), secretRepo, private); !oci.IsDenial(err) {
 			t.Errorf("%s: download after the farm cached a redirect returned %v; want an authorization error",
 				name, err)
 		}

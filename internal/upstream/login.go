@@ -58,7 +58,7 @@ func (c *Client) recordLogin(ctx context.Context, r request, err error) error {
 	}
 
 	_, isLimited := errors.AsType[*oci.TooManyRequestsError](err)
-	mayConcernCreds := isDenial(err) || isLimited
+	mayConcernCreds := oci.IsDenial(err) || isLimited
 	if !mayConcernCreds || errors.Is(err, ErrFarmCredentials) {
 		return err
 	}
@@ -78,7 +78,7 @@ func (c *Client) recordLogin(ctx context.Context, r request, err error) error {
 	_, loginErr := share(ctx, &a.flight, "login", c.cfg.AuthTimeout, func(ctx context.Context) (struct{}, error) {
 		return struct{}{}, c.logIn(ctx, a, ch, creds)
 	})
-	if !isDenial(loginErr) {
+	if !oci.IsDenial(loginErr) {
 		return err
 	}
 
@@ -186,7 +186,7 @@ func (c *Client) requestCanary(ctx context.Context) error {
 	r.kind = kindOther
 
 	a, err := c.open(ctx, r)
-	if isDenial(err) {
+	if oci.IsDenial(err) {
 		cause := CauseOutage
 		if errors.Is(err, oci.ErrDenied) {
 			cause = CauseAddress

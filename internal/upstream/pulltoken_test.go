@@ -7,6 +7,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/internal/upstream"
 	"github.com/pullonce/pullonce/test/hub"
 )
@@ -26,7 +27,7 @@ func TestPullTokenLimitedToOneRepository(t *testing.T) {
 		if err := read(t.Context(), holder, secretRepo, private); err != nil {
 			t.Errorf("download with the pull token on %s returned %v; want success", who, err)
 		}
-		if err := read(t.Context(), holder, "team/other", other); !isAuthError(err) {
+		if err := read(t.Context(), holder, "team/other", other); !oci.IsDenial(err) {
 			t.Errorf("using the pull token for another repository on %s returned %v; want an authorization error",
 				who, err)
 		}

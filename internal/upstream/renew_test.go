@@ -79,7 +79,7 @@ func TestCredentialsReloadedAfterPasswordExpires(t *testing.T) {
 
 			c.registry.password = "unknown"
 			for range 3 {
-				if err := read(t.Context(), client, repo, digestOf(nil)); !isAuthError(err) {
+				if err := read(t.Context(), client, repo, digestOf(nil)); !oci.IsDenial(err) {
 					t.Errorf("%s: download with a wrong password returned %v; want an authorization error", name, err)
 				}
 			}

@@ -101,7 +101,7 @@ func (a *authorizer) fetchToken(ctx context.Context, ch challenge) (token string
 	}
 
 	token, ttl, err = a.requestToken(ctx, ch, creds)
-	if !isDenial(err) {
+	if !oci.IsDenial(err) {
 		return token, ttl, err
 	}
 
@@ -111,10 +111,6 @@ func (a *authorizer) fetchToken(ctx context.Context, ch challenge) (token string
 		return "", 0, err
 	}
 	return a.requestToken(ctx, ch, rotated)
-}
-
-func isDenial(err error) bool {
-	return errors.Is(err, oci.ErrUnauthorized) || errors.Is(err, oci.ErrDenied)
 }
 
 func (a *authorizer) requestToken(

@@ -99,11 +99,9 @@ func (s *assessment) checkPinExpiry() {
 	if !next.At.IsZero() && next.At.Sub(s.CollectedAt) < pinExpiryNotice {
 		s.notify(adminapi.WarnPin, "", fmt.Sprintf(
 			"the pin to %s expires at %s, after which the tag may resolve to a different image",
-			next.Digest, formatTime(next.At)))
+			next.Digest, imageapi.FormatTime(next.At)))
 	}
 }
-
-func formatTime(t time.Time) string { return t.UTC().Format("2006-01-02 15:04 UTC") }
 
 // checkBlocked warns about each blocked image that is still running in a container or is still tagged in an engine.
 func (s *assessment) checkBlocked() {

@@ -15,6 +15,7 @@ import (
 	"github.com/BurntSushi/toml"
 
 	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/internal/support/filestat"
 )
 
 const emptyContainerdConfig = "version = 2" // equivalent to a missing config.toml
@@ -230,7 +231,7 @@ func undoContainerd(e Engine, r record) ([]Change, error) {
 // daemon.json may list the node: without it, Docker would not verify Docker Hub's certificate (see hubFile).
 func (r record) withoutDockerFiles(containerd Engine, paths []string) []string {
 	dockerDir := filepath.Join(filepath.Dir(containerd.Dir), "docker")
-	isSetUp := exists(filepath.Join(dockerDir, recordFile))
+	isSetUp := filestat.Exists(filepath.Join(dockerDir, recordFile))
 	changes, err := r.undoDaemonFile(dockerDir)
 	mayListNode := err != nil || len(changes) > 0
 

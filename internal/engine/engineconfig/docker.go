@@ -14,6 +14,7 @@ import (
 
 	"github.com/pullonce/pullonce/internal/engine/dockerproxy"
 	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/internal/support/filestat"
 )
 
 const (
@@ -223,7 +224,7 @@ type dockerInfo struct {
 // clientEnv returns the variables that connect the Docker client to the daemon that setup reloads, regardless of
 // DOCKER_HOST and the current context. It returns nil if that daemon's socket is unknown or the engine is not Docker.
 func (e Engine) clientEnv() []string {
-	if !e.usesDefaultDockerReload() || !exists(e.Socket) {
+	if !e.usesDefaultDockerReload() || !filestat.Exists(e.Socket) {
 		return nil
 	}
 	return []string{"DOCKER_HOST=unix://" + e.Socket, "DOCKER_CONTEXT=", "DOCKER_TLS=", "DOCKER_TLS_VERIFY="}
@@ -231,7 +232,9 @@ func (e Engine) clientEnv() []string {
 
 // MayQueryOtherDaemon reports whether the Docker client might connect to a daemon other than the one that setup
 // restarts. In that case, setup cannot tell which containers a restart would stop.
-func (e Engine) MayQueryOtherDaemon() bool { return e.usesDefaultDockerReload() && !exists(e.Socket) }
+func (e Engine) MayQueryOtherDaemon() bool {
+	return e.usesDefaultDockerReload() && !filestat.Exists(e.Socket)
+}
 
 func queryDocker(ctx context.Context, e Engine) (info dockerInfo, err error) {
 	if dockerIsPodman() {

@@ -7,6 +7,7 @@ import (
 	"slices"
 
 	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/internal/support/filestat"
 )
 
 // planDocker returns the changes that make m Docker's first mirror. For Docker Hub, it edits both daemon.json and
@@ -104,7 +105,7 @@ func planDockerHosts(ctx context.Context, e Engine, info dockerInfo, m Mirror) (
 // a guard. Any other error means that Docker did not respond or that its files are invalid. It returns nil for other
 // engines.
 func (e Engine) CheckDockerVerification(ctx context.Context, m Mirror) error {
-	if e.queryDocker == nil || !exists(e.recordPath()) {
+	if e.queryDocker == nil || !filestat.Exists(e.recordPath()) {
 		return nil
 	}
 

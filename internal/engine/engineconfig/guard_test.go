@@ -9,6 +9,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/pullonce/pullonce/internal/support/filestat"
 	"github.com/pullonce/pullonce/test/docpage"
 )
 
@@ -57,7 +58,8 @@ func TestGuardsExemptNodeWithoutCertificate(t *testing.T) {
 	m.LacksTLS = true
 	apply(t, e, m)
 
-	if got := guardedDirs(t, e); got != "_default" || !exists(filepath.Join(dockerHostsDir(e), "farm.internal:5000")) {
+	got := guardedDirs(t, e)
+	if got != "_default" || !filestat.Exists(filepath.Join(dockerHostsDir(e), "farm.internal:5000")) {
 		t.Errorf("guarded directories = %q; want only _default, and a directory for farm.internal:5000", got)
 	}
 }

@@ -12,6 +12,7 @@ import (
 
 	"github.com/pullonce/pullonce/internal/engine/etchosts"
 	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/internal/support/filestat"
 )
 
 var hosting = Mirror{Address: mirror.Address, Upstreams: mirror.Upstreams, HostedPrefix: "farm.internal"}
@@ -94,7 +95,7 @@ func TestHostedSetupIsStableAndReversible(t *testing.T) {
 		apply(t, hosted(e), hosting)
 
 		files := etcFiles(t, e)
-		if hasFarmLine(e) != (name != "containerd") || !exists(filepath.Join(e.Dir, file)) {
+		if hasFarmLine(e) != (name != "containerd") || !filestat.Exists(filepath.Join(e.Dir, file)) {
 			t.Errorf("%s: files = %q; want %s, and a line in /etc/hosts except for containerd", name, files, file)
 		}
 		// These settings would remain if another program removed the line from /etc/hosts.

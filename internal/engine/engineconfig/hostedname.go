@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"github.com/pullonce/pullonce/internal/engine/etchosts"
+	"github.com/pullonce/pullonce/internal/support/filestat"
 )
 
 // This file points the hosted prefix at the node with a line in /etc/hosts, which all clients on the host share.
@@ -127,7 +128,7 @@ func (e Engine) checkName(ctx context.Context, m Mirror) error {
 	if err := e.checkDockerWithLine(ctx, m, active...); err != nil || len(e.hostsAddresses(m.HostedPrefix)) > 0 {
 		return err
 	}
-	if isReadOnly(path) || !exists(path) {
+	if isReadOnly(path) || !filestat.Exists(path) {
 		return fmt.Errorf("%s is read-only or missing: make it point %s at the node's address", path, m.HostedPrefix)
 	}
 

@@ -14,6 +14,7 @@ import (
 	"golang.org/x/net/http/httpproxy"
 
 	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/internal/support/filestat"
 )
 
 const (
@@ -63,7 +64,7 @@ func (h hostsTree) dirs(registry string) (dirs []string) {
 // path returns the path of the hosts.toml that setup writes for a registry. That file takes precedence over the
 // registry's settings in any other directory.
 func (h hostsTree) path(registry string) string {
-	if first := h.dirs(registry)[0]; exists(first) {
+	if first := h.dirs(registry)[0]; filestat.Exists(first) {
 		return filepath.Join(first, hostsFile)
 	}
 	return filepath.Join(h.roots()[0], registry, hostsFile)
@@ -234,12 +235,12 @@ func (h hostsTree) shadowedSettings(registry, current string, m Mirror) (string,
 	if settings := certificateSettings(own); settings != "" {
 		return settings, nil
 	}
-	if exists(own) && !isCopy && !slices.Contains(h.createdDirs, own) {
+	if filestat.Exists(own) && !isCopy && !slices.Contains(h.createdDirs, own) {
 		return "", nil // the engine already ignored the other directories
 	}
 
 	for _, dir := range h.dirs(registry) {
-		if dir == own || !exists(dir) {
+		if dir == own || !filestat.Exists(dir) {
 			continue
 		}
 
@@ -275,7 +276,7 @@ func certificateSettings(dir string, nodeCertificate ...string) string {
 	certificates, _ := filepath.Glob(filepath.Join(dir, "*.cert"))
 	for _, certificate := range certificates {
 		key := strings.TrimSuffix(certificate, ".cert") + ".key"
-		if !exists(key) {
+		if !filestat.Exists(key) {
 			key = certificate
 		}
 		settings.Client = append(settings.Client, []string{certificate, key})
@@ -413,9 +414,4 @@ func hosts(text string) (urls []string, err error) {
 		}
 	}
 	return urls, err
-}
-
-func exists(path string) bool {
-	_, err := os.Stat(path)
-	return err == nil
 }

@@ -8,6 +8,8 @@ import (
 	"testing"
 
 	"github.com/BurntSushi/toml"
+
+	"github.com/pullonce/pullonce/internal/support/filestat"
 )
 
 const nodeHost = "[host.\"http://127.0.0.1:5000\"]\n  capabilities = [\"pull\", \"resolve\"]\n"
@@ -129,8 +131,8 @@ func TestSetupRemovesDefaultMirrorUnlessAddedManually(t *testing.T) {
 
 		apply(t, e, mirror)
 		checkFile(t, path, original)
-		if exists(filepath.Dir(path)) != (original != "") {
-			t.Errorf("directory %s exists = %t; want %t", defaultDir, exists(filepath.Dir(path)), original != "")
+		if got := filestat.Exists(filepath.Dir(path)); got != (original != "") {
+			t.Errorf("directory %s exists = %t; want %t", defaultDir, got, original != "")
 		}
 
 		editFile(t, path, "", nodeHost)

@@ -11,6 +11,8 @@ import (
 	"slices"
 	"strings"
 	"testing"
+
+	"github.com/pullonce/pullonce/internal/support/filestat"
 )
 
 var hostedMirror = Mirror{Address: "127.0.0.1:5000", Upstreams: []string{"docker.io"}, HostedPrefix: "farm.internal"}
@@ -91,7 +93,7 @@ func TestNodeCertificateCoversOnlyNodeNames(t *testing.T) {
 	}
 
 	checkStableAndReversible(t, e, hostedMirror, before)
-	if exists(key) {
+	if filestat.Exists(key) {
 		t.Error("Undo kept the node's certificate; want it deleted, because no other engine has a copy")
 	}
 	if dirs, _ := os.ReadDir(dockerHostsDir(e)); len(dirs) > 0 {

@@ -4,6 +4,8 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
+
+	"github.com/pullonce/pullonce/internal/support/filestat"
 )
 
 // podmanAddress returns the node's address in the mirrors of Podman and CRI-O.
@@ -51,7 +53,7 @@ func (l *changeList) removePodmanTrust(e Engine, pattern string) error {
 	for _, path := range paths {
 		own, _ := os.Stat(path)
 		dockers, _ := os.Stat(filepath.Join(dockerHostsDir(docker), filepath.Base(filepath.Dir(path)), trustedName))
-		if !isCertificateCopy(path) || (os.SameFile(own, dockers) && exists(docker.recordPath())) {
+		if !isCertificateCopy(path) || (os.SameFile(own, dockers) && filestat.Exists(docker.recordPath())) {
 			continue
 		}
 

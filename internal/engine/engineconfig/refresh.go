@@ -13,6 +13,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/internal/support/filestat"
 )
 
 // savedSettings describes the last successful setup. Refresh runs as root without supervision, so it uses these
@@ -214,7 +215,7 @@ func lock(how int) (unlock func(), err error) {
 
 // StartRefreshes starts the package's units that run Refresh and RefreshName. They also start at each boot.
 func StartRefreshes(ctx context.Context) {
-	if exists("/usr/lib/systemd/system/p2pd-setup.timer") {
+	if filestat.Exists("/usr/lib/systemd/system/p2pd-setup.timer") {
 		// Ignore errors, because a unit may be masked, and systemd is not running during a machine image build.
 		_, _ = output(ctx, "systemctl", "start", "--no-block", "p2pd-setup.timer", "p2pd-hosts.service")
 	}

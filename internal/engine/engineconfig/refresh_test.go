@@ -6,6 +6,8 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
+
+	"github.com/pullonce/pullonce/internal/support/filestat"
 )
 
 // refresh calls Refresh, and checks that a second call changes nothing. A query would start a Docker that is stopping.
@@ -89,7 +91,7 @@ func TestRefreshFollowsDaemonFile(t *testing.T) {
 	edited := textOf(t, e.Dir, daemonFile)
 	refresh(t, e)
 	for _, dir := range []string{"ghcr.io", defaultDir} {
-		if exists(filepath.Join(dockerHostsDir(e), dir)) {
+		if filestat.Exists(filepath.Join(dockerHostsDir(e), dir)) {
 			t.Errorf("certs.d/%s still exists; want it removed, because it overrides insecure-registries", dir)
 		}
 	}

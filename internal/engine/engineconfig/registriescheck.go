@@ -13,6 +13,7 @@ import (
 	"golang.org/x/net/http/httpproxy"
 
 	"github.com/pullonce/pullonce/internal/engine/registriesconf"
+	"github.com/pullonce/pullonce/internal/support/filestat"
 )
 
 // checkPodman returns nil if podman reports m as the first mirror of each upstream.
@@ -34,7 +35,7 @@ func checkPodman(ctx context.Context, e Engine, m Mirror) error {
 func overrideAdvice(e Engine) string {
 	home, err := os.UserHomeDir()
 	path := filepath.Join(home, ".config/containers/registries.conf")
-	if err != nil || !exists(path) {
+	if err != nil || !filestat.Exists(path) {
 		return ""
 	}
 	return fmt.Sprintf("; %s overrides the mirror: move its settings to %s, and delete it",

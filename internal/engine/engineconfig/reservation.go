@@ -4,6 +4,8 @@ import (
 	"context"
 	"fmt"
 	"os"
+
+	"github.com/pullonce/pullonce/internal/support/filestat"
 )
 
 const (
@@ -16,7 +18,7 @@ const (
 // enabled.
 func HasNeverReserved() bool {
 	mask, _ := os.Readlink("/etc/systemd/system/p2pd-ports.service")
-	return exists(reservationUnit) && !exists(reservationMarker) && mask != os.DevNull
+	return filestat.Exists(reservationUnit) && !filestat.Exists(reservationMarker) && mask != os.DevNull
 }
 
 // ReservePorts prevents other users from binding the registry's ports, now and after each boot.

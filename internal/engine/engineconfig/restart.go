@@ -8,6 +8,8 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
+
+	"github.com/pullonce/pullonce/internal/support/filestat"
 )
 
 const dockerUnit = "docker.service"
@@ -89,7 +91,7 @@ func (e Engine) isDockerStopped(ctx context.Context) bool {
 func (e Engine) hasDockerProcess() bool {
 	file, _ := read(filepath.Join(filepath.Dir(e.Socket), "docker.pid"))
 	pid := strings.TrimSpace(file.Text)
-	return pid != "" && exists("/proc/"+pid)
+	return pid != "" && filestat.Exists("/proc/"+pid)
 }
 
 // WithDockerReload extends the changes from PlanUndo if a running Docker still uses the node although daemon.json no
@@ -119,7 +121,7 @@ func (e Engine) WithDockerReload(ctx context.Context, changes []Change) ([]Chang
 func (e Engine) withRestart(ctx context.Context, info dockerInfo) (Engine, Restart, error) {
 	// Validate daemon.json first. A reload tolerates an invalid file, but a restart would leave Docker down, even after
 	// a rollback.
-	if path := filepath.Join(e.Dir, daemonFile); exists(path) {
+	if path := filepath.Join(e.Dir, daemonFile); filestat.Exists(path) {
 		_, err := output(ctx, "dockerd", "--validate", "--config-file", path)
 		if err != nil && !errors.Is(err, exec.ErrNotFound) {
 			return e, Restart{}, fmt.Errorf("docker needs a restart, but its configuration is invalid: %w", err)

@@ -72,7 +72,7 @@ func (h *Handler) listVisible(ctx context.Context, n int, last string) (page []s
 
 		for _, path := range paths {
 			err := h.allow(ctx, path, auth.List)
-			if err != nil && !errors.Is(err, oci.ErrUnauthorized) && !errors.Is(err, oci.ErrDenied) {
+			if err != nil && !oci.IsDenial(err) {
 				return nil, false, err
 			}
 

@@ -101,7 +101,7 @@ func (h *Handler) mayMount(r *http.Request, from oci.Repository) (bool, error) {
 	}
 
 	err := h.allow(ctx, from.Path, auth.Read)
-	if errors.Is(err, oci.ErrUnauthorized) || errors.Is(err, oci.ErrDenied) {
+	if oci.IsDenial(err) {
 		return false, nil
 	}
 	return err == nil, err

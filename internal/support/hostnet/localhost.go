@@ -28,7 +28,11 @@ func WithLocalhost(addresses ...string) []string {
 
 		for _, ip := range localhost() {
 			wanted := netip.AddrPortFrom(ip, a.Port())
-			if !slices.ContainsFunc(all, func(listen string) bool { return covers(listen, wanted) }) {
+			isBound := slices.ContainsFunc(all, func(listen string) bool {
+				bound, err := netip.ParseAddrPort(listen)
+				return err == nil && Covers(bound, wanted)
+			})
+			if !isBound {
 				all = append(all, wanted.String())
 			}
 		}
@@ -37,13 +41,12 @@ func WithLocalhost(addresses ...string) []string {
 	return all
 }
 
-// covers reports whether a socket bound to the listen address accepts connections to the given destination.
-func covers(listen string, to netip.AddrPort) bool {
-	a, err := netip.ParseAddrPort(listen)
-	if err != nil || a.Port() != to.Port() {
+// Covers reports whether a socket that is bound to one address receives the traffic that is sent to another.
+func Covers(bound, to netip.AddrPort) bool {
+	if bound.Port() != to.Port() {
 		return false
 	}
-	ip := a.Addr().Unmap()
+	ip := bound.Addr().Unmap()
 	if ip == netip.IPv4Unspecified() {
 		return to.Addr().Is4()
 	}
