@@ -63,9 +63,6 @@ func (m *Mirror) Document(ctx context.Context, q tracker.Query) (tracker.Respons
 		return tracker.Response{}, err
 	}
 
-	if k.Kind == tracker.GetManifest { // nodes of the previous release do not send Query.ListedIn
-		m.upstreams.listings.record(k.Repo, e)
-	}
 	if k.Kind == tracker.StatBlob {
 		if info, err := m.store.Stat(e.Digest); err == nil {
 			e.Size = info.Size // the upstream's size may be incorrect or missing

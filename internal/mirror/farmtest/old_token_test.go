@@ -267,29 +267,6 @@ func TestOldAnonymousTokenCompletesPull(t *testing.T) {
 	})
 }
 
-// An agent of the previous release does not send listed_in. The server that gave it the manifest needs no new token for
-// the layers (P8).
-func TestOldAnonymousTokenCompletesOlderAgentsPull(t *testing.T) {
-	inMirrorFarm(t, func(m mirrorFarm) {
-		m.pushAndPull()
-		time.Sleep(testfarm.MirrorTagTTL)
-		objects := objectsOf(m.pushLayers(2))
-		server := m.Server.DialAs(m.Attacker())
-		mustQuery := func(object string) {
-			if err := m.query(server, object, &trackerpb.DocumentRequest{}).GetError(); err != nil {
-				m.T.Fatalf("Document(%s) = %v; want no error", object, err)
-			}
-		}
-
-		mustQuery(objects[0])
-		m.limitAnonymous(hub.Token)
-		time.Sleep(6 * time.Second)
-		for _, blob := range objects[1:] {
-			mustQuery(blob)
-		}
-	})
-}
-
 // A warm-up job has no client that reads the manifest, but needs no new tokens for the layers either (P16).
 func TestOldAnonymousTokenCompletesWarm(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
