@@ -12,8 +12,8 @@ import (
 	"github.com/pullonce/pullonce/test/systemtest"
 )
 
-// The changelog's upgrade step keeps anonymous pulls working during and after an upgrade, and opens no restricted
-// repository. Without the step, an upgraded server also ends anonymous pulls on an agent of the previous release (P12).
+// The upgrade step's rules keep anonymous pulls working during and after an upgrade, and open no restricted repository.
+// Without them, neither the upgraded server nor an agent of the previous release allows anonymous pulls (P12).
 func TestUpgradeStepKeepsAnonymousPulls(t *testing.T) {
 	systemtest.OnlyLong(t, "it builds the previous release")
 	t.Parallel()
