@@ -4,6 +4,7 @@ import (
 	"archive/zip"
 	"bytes"
 	"context"
+	"fmt"
 	"net/http"
 	"os"
 	"path/filepath"
@@ -20,6 +21,9 @@ import (
 	"github.com/pullonce/pullonce/test/hub"
 	"github.com/pullonce/pullonce/test/testfarm"
 )
+
+// oldestRelease holds data that predates pin records and the private mark of archives.
+const oldestRelease = "testdata/releases/28ecbe7f"
 
 // A storedImage is an image that testdata/write_test.go stores with the tag "1".
 type storedImage struct{ repo, digest string }
@@ -84,14 +88,54 @@ func TestStoredBackupRestores(t *testing.T) {
 	})
 }
 
-// A new farm imports the archive that an earlier release wrote (P8).
+// A new farm imports the archive that an earlier release wrote (P8). If the archive is marked as private, the farm
+// needs a user first.
 func TestStoredArchiveImports(t *testing.T) {
 	forEachRelease(t, func(t *testing.T, f *testfarm.Farm, dir string) {
 		f.Start(testfarm.Options{Servers: 1})
+		archive := readStored(t, dir, "images.tar")
 
-		testfarm.ImportInto(t, f, readStored(t, dir, "images.tar"), imageapi.Import{})
-		for _, i := range []storedImage{cachedImage, pinnedImage, openImage, teamImage} {
-			wantImage(t, f.Nodes[0], i)
+		var header []string
+		if dir != oldestRelease {
+			_, err := f.Nodes[0].Admin().ImportImages(t.Context(), imageapi.Import{}, bytes.NewReader(archive))
+			if !strings.Contains(fmt.Sprint(err), "this farm has no users") {
+				t.Errorf("ImportImages() without users = %v; want an error that asks for a user", err)
+			}
+			testfarm.SetUser(t, f, f.Nodes[0], "bob", "bob-password")
+			header = []string{"Authorization", testfarm.BasicAuth("bob:bob-password")}
+		}
+
+		testfarm.ImportInto(t, f, archive, imageapi.Import{})
+		wantImage(t, f.Nodes[0], cachedImage)
+		wantImage(t, f.Nodes[0], pinnedImage)
+		wantImage(t, f.Nodes[0], openImage, header...)
+		wantImage(t, f.Nodes[0], teamImage, header...)
+	})
+}
+
+// A restored pin keeps what an earlier release recorded about it: its image was public, and the version that the
+// upstream now has was rolled back (P8).
+func TestStoredPinRecordRestores(t *testing.T) {
+	forEachRelease(t, func(t *testing.T, f *testfarm.Farm, dir string) {
+		if dir == oldestRelease {
+			t.Skip("this release has no pin records")
+		}
+		f.HubHost.Reconnect()
+		testfarm.PutImage(t, f, 20, pinnedImage.repo, "1", 2048)
+		f.Start(testfarm.Options{Servers: 1})
+		admin := f.Nodes[0].Admin()
+
+		backup := bytes.NewReader(readStored(t, dir, "catalog.backup"))
+		report, err := admin.RestoreCatalog(t.Context(), adminapi.Restore{Backup: backup})
+		if err != nil || len(report.PublicPins) != 1 {
+			t.Fatalf("RestoreCatalog() lists the public pins %q, error %v; want one pin", report.PublicPins, err)
+		}
+		time.Sleep(10 * time.Second) // the documented time for a restore to take effect
+
+		deployment := imageapi.Request{Images: []string{"library/pinned:1"}, Hold: true, TTLSeconds: 60}
+		_, err = admin.RunImageCommand(t.Context(), imageapi.Warm, deployment)
+		if !strings.Contains(fmt.Sprint(err), "a version that was rolled back") {
+			t.Errorf("deployment of the upstream's version = %v; want an error that reports the rollback", err)
 		}
 	})
 }

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/pullonce/pullonce/internal/imageapi"
+	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/node"
 	"github.com/pullonce/pullonce/test/images"
 	"github.com/pullonce/pullonce/test/testfarm"
@@ -30,6 +31,7 @@ func TestWrite(t *testing.T) {
 
 		// The first image ends up only in a Raft snapshot, and all later changes only in the log.
 		testfarm.HostedAt(t, server, "open/tool").PushImage("1", 1, 2048)
+		server.Config.Hosted.CollectInterval = time.Minute // after the restart, the catalog stores a schedule
 		compactLog(f, server)
 
 		cacheImages(t, f)
@@ -74,8 +76,8 @@ func compactLog(f *testfarm.Farm, server *testfarm.Node) {
 	f.SettleCatalog(f.Nodes...)
 }
 
-// cacheImages pulls four images on every node. It then pins, blocks and keeps one each, and moves the pinned tag at the
-// upstream.
+// cacheImages pulls four images on every node. It then pins, blocks and keeps one each. The pinned tag moves at the
+// upstream, to a version that the pin records as rolled back.
 func cacheImages(t *testing.T, f *testfarm.Farm) {
 	built := map[string]*images.Image{}
 	for i, name := range []string{"cached", "pinned", "blocked", "kept"} {
@@ -87,7 +89,12 @@ func cacheImages(t *testing.T, f *testfarm.Farm) {
 	}
 
 	testfarm.RunImageCommand(t, f, imageapi.SetPin, "library/pinned:1", imageapi.Request{})
-	testfarm.PutImage(t, f, 20, "library/pinned", "1", 2048)
+	faulty := testfarm.PutImage(t, f, 20, "library/pinned", "1", 2048)
+	left, err := oci.ParseImage("docker.io/library/pinned:1@" + faulty.Digest.String())
+	testfarm.NoError(t, err)
+	rollback := imageapi.Request{RolledBack: []oci.Image{left}}
+	testfarm.RunImageCommand(t, f, imageapi.SetPin, "library/pinned:1@"+built["pinned"].Digest.String(), rollback)
+
 	testfarm.BlockImage(t, f, "library/blocked:1@"+built["blocked"].Digest.String())
 	testfarm.RunImageCommand(t, f, imageapi.SetKeep, "library/kept:1", imageapi.Request{})
 }
