@@ -73,7 +73,7 @@ func (h hostsTree) path(registry string) string {
 // activeDir returns the directory from which the engine reads a registry's settings. The directory may not exist.
 func (h hostsTree) activeDir(registry string) string {
 	dirs := h.dirs(registry)
-	return dirs[max(slices.IndexFunc(dirs, exists), 0)]
+	return dirs[max(slices.IndexFunc(dirs, filestat.Exists), 0)]
 }
 
 // activeText returns the text of the hosts.toml in activeDir, or "" if the file cannot be read.
