@@ -22,7 +22,7 @@ import (
 	"github.com/pullonce/pullonce/test/testfarm"
 )
 
-// oldestRelease holds data that predates pin records and the private mark of archives.
+// oldestRelease holds data that predates pin records.
 const oldestRelease = "testdata/releases/28ecbe7f"
 
 // A storedImage is an image that testdata/write_test.go stores with the tag "1".
@@ -88,28 +88,15 @@ func TestStoredBackupRestores(t *testing.T) {
 	})
 }
 
-// A new farm imports the archive that an earlier release wrote (P8). If the archive is marked as private, the farm
-// needs a user first.
+// A new farm imports the archive that an earlier release wrote (P8).
 func TestStoredArchiveImports(t *testing.T) {
 	forEachRelease(t, func(t *testing.T, f *testfarm.Farm, dir string) {
 		f.Start(testfarm.Options{Servers: 1})
-		archive := readStored(t, dir, "images.tar")
 
-		var header []string
-		if dir != oldestRelease {
-			_, err := f.Nodes[0].Admin().ImportImages(t.Context(), imageapi.Import{}, bytes.NewReader(archive))
-			if !strings.Contains(fmt.Sprint(err), "this farm has no users") {
-				t.Errorf("ImportImages() without users = %v; want an error that asks for a user", err)
-			}
-			testfarm.SetUser(t, f, f.Nodes[0], "bob", "bob-password")
-			header = []string{"Authorization", testfarm.BasicAuth("bob:bob-password")}
+		testfarm.ImportInto(t, f, readStored(t, dir, "images.tar"), imageapi.Import{})
+		for _, i := range []storedImage{cachedImage, pinnedImage, openImage, teamImage} {
+			wantImage(t, f.Nodes[0], i)
 		}
-
-		testfarm.ImportInto(t, f, archive, imageapi.Import{})
-		wantImage(t, f.Nodes[0], cachedImage)
-		wantImage(t, f.Nodes[0], pinnedImage)
-		wantImage(t, f.Nodes[0], openImage, header...)
-		wantImage(t, f.Nodes[0], teamImage, header...)
 	})
 }
 
