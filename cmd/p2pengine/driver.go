@@ -14,6 +14,7 @@ import (
 	"github.com/pullonce/pullonce/internal/engine/engineconfig"
 	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/internal/rollout/p2pengineapi"
+	"github.com/pullonce/pullonce/internal/support/filestat"
 	"github.com/pullonce/pullonce/internal/support/hostnet"
 )
 
@@ -77,7 +78,7 @@ var defaultSockets = []string{"/run/docker.sock", "/run/containerd/containerd.so
 // defaultSockets that exists.
 func connectEngine(ctx context.Context, socket, hostsDir string) (driver, error) {
 	if socket == "" {
-		i := slices.IndexFunc(defaultSockets, exists)
+		i := slices.IndexFunc(defaultSockets, filestat.Exists)
 		if i < 0 {
 			return nil, fmt.Errorf("no container engine socket found at %s: start the engine, or set --engine-socket",
 				strings.Join(defaultSockets, ", "))
