@@ -33,7 +33,7 @@ func TestSetupSecuresNodeNames(t *testing.T) {
 	h.run("! grep insecure-registries /etc/docker/daemon.json")
 	e.checkNamesUseTLS(t, "default")
 	e.checkRejectsRebinding(t)
-	h.run(farmHostsLine)
+	h.run(farmHostsLine + " && p2pctl backup /root/backups")
 
 	for _, containerdStore := range []bool{true, false} {
 		h.write("/etc/docker/daemon.json", fmt.Sprintf(`{"registry-mirrors": ["http://127.0.0.1:5000"], `+
