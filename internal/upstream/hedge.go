@@ -8,6 +8,7 @@ import (
 	"net"
 	"net/http"
 	"net/http/httptrace"
+	"strings"
 	"sync/atomic"
 	"time"
 
@@ -54,13 +55,13 @@ func (a *authorizer) roundTrip(ctx context.Context, req *http.Request) (*http.Re
 
 // An attempt is one HTTP request on one connection.
 type attempt struct {
-	connected atomic.Bool
-	reused    atomic.Bool // the connection has carried a request before
-	wasIdle   atomic.Bool // the connection came from the pool
-	cancel    context.CancelFunc
-	done      chan struct{} // closed when resp and err are set
-	resp      *http.Response
-	err       error
+	connected  atomic.Bool
+	mayBeStale atomic.Bool // a NAT gateway is a likely cause if the response is slow
+	wasIdle    atomic.Bool // the connection came from the pool
+	cancel     context.CancelFunc
+	done       chan struct{} // closed when resp and err are set
+	resp       *http.Response
+	err        error
 }
 
 // sendHedged sends req and returns the attempt whose result should be used. If a reused connection is slow to respond,
@@ -90,12 +91,12 @@ func (g *registry) sendHedged(ctx context.Context, conns *pool, req *http.Reques
 }
 
 // seemsStale waits until an attempt is overdue, and reports whether its connection may have been dropped. The first
-// request on an early connection gets more time, because a slow upstream is the more likely cause.
+// request on an early connection usually gets more time, because a slow upstream is the more likely cause.
 func (g *registry) seemsStale(a *attempt) bool {
 	if a.finishesWithin(g.HedgeDelay() / 2) {
 		return false
 	}
-	if a.reused.Load() {
+	if a.mayBeStale.Load() {
 		return true
 	}
 	return a.wasIdle.Load() && !a.finishesWithin(g.HedgeDelay()*3/2)
@@ -123,7 +124,9 @@ func (g *registry) startAttempt(ctx context.Context, conns *pool, req *http.Requ
 		},
 		GotConn: func(info httptrace.GotConnInfo) {
 			a.connected.Store(true)
-			a.reused.Store(markUsed(info.Conn))
+			// A repeated manifest request counts against rate limits, so a long idle time is not reason enough for it.
+			isOld := info.IdleTime > g.HedgeDelay() && !strings.Contains(req.URL.Path, "/manifests/")
+			a.mayBeStale.Store(markUsed(info.Conn) || isOld)
 			a.wasIdle.Store(info.WasIdle)
 		},
 	}))

@@ -85,8 +85,8 @@ func TestPreconnectReplacesStaleConnection(t *testing.T) {
 
 		withToken := c.As(upstream.ClientIdentity("Bearer token"))
 		took := elapsed(func() { r.check(read(t.Context(), withToken, repo, digestOf(nil))) })
-		if took > 10*time.Second {
-			t.Errorf("download took %v; want at most 10s", took)
+		if took > 4*time.Second {
+			t.Errorf("download took %v; want at most 4s", took)
 		}
 	})
 }
