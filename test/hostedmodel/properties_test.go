@@ -349,7 +349,9 @@ func (w *world) checkOutcome(s step, refusal error, before, after view) {
 		if isBase(s.tag) || !slices.Contains(w.pushedTags, s.tag) {
 			return
 		}
-		want = newest(w.versions[s.tag], 1)[0]
+		if want = newest(w.versions[s.tag], 1)[0]; w.gone[want] && after.tags[s.tag] == "" {
+			return // a client deleted that version while the pin hid it
+		}
 	case "block":
 		for _, m := range w.images[s.image].Manifests() {
 			if name := w.names[m.Digest.String()]; before.stored[s.image] && !after.blocked[name] {

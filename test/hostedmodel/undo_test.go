@@ -84,15 +84,17 @@ func (w *world) cutPower() {
 	w.awaitRepairs()
 }
 
-// observeDeleted fills in v.deleted and v.deletedTags.
+// observeDeleted fills in v.deleted, v.missing and v.deletedTags.
 func (w *world) observeDeleted(v *view) {
 	list, err := w.command(imageapi.ListDeleted, imageapi.Request{})
 	testfarm.NoError(w.t, err)
 
 	v.deleted = map[string]bool{}
+	v.missing = map[string]bool{}
 	for _, d := range list.Deleted {
 		image := w.nameOf(d.Name.Digest)
 		if d.Missing {
+			v.missing[image] = true
 			continue
 		}
 		v.deleted[image] = true
@@ -115,7 +117,8 @@ func (w *world) checkDeletions(s step, refusal error, before, after view) {
 		if s.verb == "restore" && before.blocked[ownerOf(image)] {
 			w.lost[ownerOf(image)] = true
 		}
-		if !isKept && !isPartAgain && !isErased && s.verb != "restore" && !w.lost[ownerOf(image)] {
+		isLost := w.lost[ownerOf(image)] || before.missing[ownerOf(image)] // its platforms are listed only with it
+		if !isKept && !isPartAgain && !isErased && s.verb != "restore" && !isLost {
 			w.errorf("property 10: %s is neither stored nor listed as deleted", image)
 		}
 		if isDeletion(s) && !after.stored[image] {
@@ -217,6 +220,11 @@ func (w *world) checkErased(s step, refusal error, before, after view) {
 		}
 		if after.stored[image] || after.stored[ownerOf(image)] { // only a tag or a signature was deleted
 			continue
+		}
+
+		hasKeptTag := func(d step) bool { return d.image == ownerOf(image) && after.kept[d.tag] }
+		if s.image == "" && (after.kept[ownerOf(image)] || slices.ContainsFunc(before.deletedTags, hasKeptTag)) {
+			continue // the keep rule still holds a cached copy
 		}
 
 		for _, d := range w.ownLayers(image, after) {

@@ -22,6 +22,7 @@ type view struct {
 	kept    map[string]bool // tags and images that have a keep rule
 
 	deleted     map[string]bool // images that p2pctl image ls --deleted lists with their data
+	missing     map[string]bool // deleted images whose data a restored backup lacked
 	deletedTags []step          // the tags in that list, with their images
 }
 
