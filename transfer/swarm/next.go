@@ -299,10 +299,8 @@ func (f *Fetcher) bestPeer(peers uint64) int8 {
 		if n.otherZone {
 			cost++
 		}
-		if f.isSlow(n) || f.isDegraded(s) {
+		if f.isSlow(n) || (f.degraded|f.slow)&(1<<s) != 0 {
 			cost += 1 << 20
-		} else if f.slow&(1<<s) != 0 { // it is still better than a neighbour that may have failed
-			cost += 1 << 19
 		}
 
 		switch {
