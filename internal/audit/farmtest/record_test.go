@@ -3,6 +3,7 @@ package farmtest
 import (
 	"bytes"
 	"context"
+	"errors"
 	"encoding/json"
 	"fmt"
 	"maps"
@@ -344,7 +345,7 @@ func TestInterruptedImportIsRecorded(t *testing.T) {
 		layout := testfarm.LayoutOf(t, first, "")
 		maps.Copy(layout, testfarm.LayoutOf(t, second, ""))
 		archive := layout.WithIndex(t, testfarm.NamedAs(first, app+":1"), testfarm.NamedAs(second, app+":2")).Tar(t)
-		r.Network.SetPath(n.Host, r.Nodes[1].Host, simnet.Path{Rate: 100_000})
+		r.Nodes[1].Host.SetNetworkLink(simnet.NetworkLink{Delay: 50 * time.Millisecond}) // slows each write
 
 		ctx, cancel := context.WithCancel(t.Context())
 		go func() {
@@ -354,8 +355,9 @@ func TestInterruptedImportIsRecorded(t *testing.T) {
 				time.Sleep(5 * time.Millisecond)
 			}
 		}()
-		if _, err := n.Admin().ImportImages(ctx, imageapi.Import{}, bytes.NewReader(archive)); err == nil {
-			t.Error("the import ended before it was interrupted")
+		_, err := n.Admin().ImportImages(ctx, imageapi.Import{}, bytes.NewReader(archive))
+		if !errors.Is(err, context.Canceled) {
+			t.Errorf("ImportImages() = %v; want it to be interrupted", err)
 		}
 
 		r.expect("* on node-0|import||%s:1@%s %[1]s:2@%[3]s|*", app, first.Digest, second.Digest)
