@@ -56,7 +56,7 @@ func (a *authorizer) roundTrip(ctx context.Context, req *http.Request) (*http.Re
 // An attempt is one HTTP request on one connection.
 type attempt struct {
 	connected  atomic.Bool
-	mayBeStale atomic.Bool // a NAT gateway is a likely cause if the response is slow
+	mayBeStale atomic.Bool // a NAT gateway may have dropped the connection
 	wasIdle    atomic.Bool // the connection came from the pool
 	cancel     context.CancelFunc
 	done       chan struct{} // closed when resp and err are set
@@ -124,7 +124,7 @@ func (g *registry) startAttempt(ctx context.Context, conns *pool, req *http.Requ
 		},
 		GotConn: func(info httptrace.GotConnInfo) {
 			a.connected.Store(true)
-			// A repeated manifest request counts against rate limits, so a long idle time is not reason enough for it.
+			// Ignore the idle time for manifests, because repeating such a request counts against rate limits.
 			isOld := info.IdleTime > g.HedgeDelay() && !strings.Contains(req.URL.Path, "/manifests/")
 			a.mayBeStale.Store(markUsed(info.Conn) || isOld)
 			a.wasIdle.Store(info.WasIdle)

@@ -10,9 +10,9 @@ import (
 
 // podmanAddress returns the node's address in the mirrors of Podman and CRI-O.
 //
-// With --tls-verify=true, Podman ignores "insecure" and skips a mirror that it cannot verify, so the address should be
-// localhost, which the node's certificate covers. A second mirror with the IP address would double the wait whenever
-// the node fails. The IP address is used only without a certificate, or if DNS would choose the address of localhost.
+// It prefers localhost, which the node's certificate covers, because Podman's --tls-verify=true skips any mirror that
+// it cannot verify. It returns the IP address if there is no certificate, or if localhost would be resolved through
+// DNS. Listing both addresses would double the wait whenever the node fails.
 func (e Engine) podmanAddress(m Mirror) string {
 	listed := e.hostsAddresses("localhost")
 	isOther := func(ip string) bool { return !m.hasIP(ip) }
