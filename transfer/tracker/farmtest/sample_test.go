@@ -89,6 +89,10 @@ func TestSampleMissRecoversAfterFailureDetection(t *testing.T) {
 		testfarm.PullAt(t, testfarm.AppRepo, d, holder)
 		time.Sleep(settleTime)
 
+		// A node also queries members that reported another ring while the farm was forming, and the holder may be one
+		// of them. Wait until gossip has checked these reports again.
+		time.Sleep(time.Minute)
+
 		f.Hub.MustFault(hub.Fault{Do: hub.Refuse})
 		start := time.Now()
 		f.Kill(owner)
