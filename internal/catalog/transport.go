@@ -42,7 +42,13 @@ func (t trimmingTransport) serve(ctx context.Context, r *raft.Raft) {
 	for {
 		select {
 		case rpc := <-t.raftTransport.Consumer():
-			rpc.Respond(t.handle(ctx, r, rpc))
+			response, err := t.handle(ctx, r, rpc)
+			if ctx.Err() != nil {
+				// Raft may still be reading a snapshot from the stream, and a response would make the network transport
+				// read the next request from it. Closing the transport releases the stream instead.
+				return
+			}
+			rpc.Respond(response, err)
 		case <-ctx.Done():
 			return
 		}

@@ -2,6 +2,7 @@ package catalog
 
 import (
 	"bytes"
+	"context"
 	"errors"
 	"io"
 	"path/filepath"
@@ -18,6 +19,8 @@ type follower struct {
 	t      *testing.T
 	store  *logStore
 	leader *raft.InmemTransport
+
+	stopServing context.CancelFunc // ends trimmingTransport.serve
 }
 
 // emptyMachine accepts any snapshot.
@@ -43,7 +46,10 @@ func withFollower(t *testing.T, test func(*testing.T, follower)) {
 		}
 		defer func() { _ = f.Shutdown().Error() }()
 
-		go transport.serve(t.Context(), f.Raft)
+		ctx, cancel := context.WithCancel(t.Context())
+		defer cancel()
+		f.stopServing = cancel
+		go transport.serve(ctx, f.Raft)
 		test(t, f)
 	})
 }
@@ -238,6 +244,35 @@ func TestTransportDisablesPipelining(t *testing.T) {
 		}
 		if !errors.Is(err, raft.ErrPipelineReplicationNotSupported) {
 			t.Errorf("AppendEntriesPipeline() = %v; want %v", err, raft.ErrPipelineReplicationNotSupported)
+		}
+	})
+}
+
+// A follower that stops in the middle of a snapshot must not respond while raft is still reading the stream, because
+// the network transport would then read from it too.
+func TestFollowerStopLeavesSnapshotStreamToRaft(t *testing.T) {
+	withFollower(t, func(t *testing.T, f follower) {
+		data, sender := io.Pipe()
+		q := &raft.InstallSnapshotRequest{
+			RPCHeader:       leaderHeader,
+			SnapshotVersion: 1,
+			Term:            1,
+			LastLogIndex:    10,
+			Configuration:   raft.EncodeConfiguration(raft.Configuration{}),
+			Size:            100,
+		}
+		done := make(chan error, 1)
+		go func() { done <- f.leader.InstallSnapshot("follower", "follower", q, &raft.InstallSnapshotResponse{}, data) }()
+		if _, err := io.WriteString(sender, "the first part"); err != nil {
+			t.Fatal(err)
+		}
+
+		f.stopServing()
+		synctest.Wait()
+		responded := len(done) > 0
+		_ = sender.Close()
+		if err := <-done; responded {
+			t.Errorf("InstallSnapshot() = %v while raft was reading the stream; want no response", err)
 		}
 	})
 }
