@@ -51,6 +51,7 @@ func (m *Machine) Fork() *Machine {
 	next.settings = copyTree(next.settings)
 	next.refCounts = copyTree(next.refCounts)
 	next.referrers = copyTree(next.referrers)
+	next.kept = copyTree(next.kept)
 
 	fork := &Machine{}
 	fork.publish(&next)

@@ -177,3 +177,24 @@ func TestResultRoundTrip(t *testing.T) {
 		}
 	}
 }
+
+// A fork that shared a B-tree would clone it concurrently with the original machine.
+func TestForkSharesNoTree(t *testing.T) {
+	m := NewMachine()
+	original := reflect.ValueOf(m.View().s).Elem()
+	fork := reflect.ValueOf(m.Fork().View().s).Elem()
+
+	trees := 0
+	for field, value := range original.Fields() {
+		if !strings.HasPrefix(field.Type.Name(), "tree[") {
+			continue
+		}
+		trees++
+		if value.FieldByName("items").Equal(fork.FieldByName(field.Name).FieldByName("items")) {
+			t.Errorf("Fork() shares the tree %s; want a copy", field.Name)
+		}
+	}
+	if trees == 0 {
+		t.Error("the state has no field of type tree; want at least one")
+	}
+}
