@@ -102,12 +102,11 @@ const manifestCount = 40
 func (h *history) client(ctx context.Context, number int, f *fakeNode, random *rand.Rand, stale bool) {
 	for ctx.Err() == nil {
 		time.Sleep(time.Duration(random.IntN(250)) * time.Millisecond)
-		running := f.net.running(f.id)
-		if running == nil {
+		c := f.runningCatalog()
+		if c == nil {
 			continue
 		}
 
-		c := running.catalog
 		key := fmt.Sprintf("%s%d", []string{"tag", "tag", "pin", "set"}[random.IntN(4)], random.IntN(2))
 		in := registerInput{
 			kind: []string{"put", "put", "delete", "read", "read", "read", "read"}[random.IntN(7)],

@@ -488,6 +488,14 @@ func (n *fakeNetwork) running(id string) *fakeNode {
 	return nil
 }
 
+// runningCatalog returns the node's catalog, or nil if the node is not running. Unlike the catalog field, it is safe to
+// use while another goroutine stops the node.
+func (f *fakeNode) runningCatalog() *Catalog {
+	f.net.mu.Lock()
+	defer f.net.mu.Unlock()
+	return f.catalog
+}
+
 var errConnRefused = errors.New("connection refused")
 
 func (f *fakeNode) dialStream(ctx context.Context, address string) (net.Conn, error) {

@@ -15,12 +15,12 @@ import (
 
 // set writes a setting through a node.
 func (f *fakeNode) set(key, value string) error {
-	c := f.net.running(f.id)
+	c := f.runningCatalog()
 	if c == nil {
 		return errConnRefused
 	}
 
-	r, err := c.catalog.Apply(context.Background(), "", SetSetting{Key: key, Value: []byte(value)})
+	r, err := c.Apply(context.Background(), "", SetSetting{Key: key, Value: []byte(value)})
 	if err == nil {
 		err = r.Err
 	}
@@ -56,12 +56,11 @@ func (w *writerGroup) write(f *fakeNode) {
 		case <-time.After(300 * time.Millisecond):
 		}
 
-		running := w.net.running(f.id)
-		if running == nil {
+		c := f.runningCatalog()
+		if c == nil {
 			continue
 		}
 
-		c := running.catalog
 		key := fmt.Sprintf("%s-%d", f.id, i)
 		start := time.Now()
 		before := c.local.identity()
