@@ -189,16 +189,11 @@ func (l *loader) checkListeners() {
 // overlap reports whether listeners on a and b would conflict if they used the same port. The address [::] also covers
 // all IPv4 addresses.
 func overlap(a, b netip.Addr) bool {
-	a, b = a.Unmap(), b.Unmap()
-	switch {
-	case a == b:
-		return true
-	case a.IsUnspecified():
-		return a.Is6() || b.Is4()
-	case b.IsUnspecified():
-		return b.Is6() || a.Is4()
+	includes := func(outer, inner netip.Addr) bool {
+		return outer == inner || outer.IsUnspecified() && (outer.Is6() || inner.Is4())
 	}
-	return false
+	a, b = a.Unmap(), b.Unmap()
+	return includes(a, b) || includes(b, a)
 }
 
 // checkUpstreams validates each upstream's credentials and TLS files, and verifies that the default upstream exists.

@@ -325,6 +325,7 @@ func TestLoadRejectsConflictingListeners(t *testing.T) {
 		"registry: {listen: '127.0.0.1:0'}\nadmin: {listen: 127.0.0.1:0}": false,
 		"registry: {container_port: 5000}":                                true,
 		"registry: {container_port: 5020}":                                false,
+		"registry: {listen: ['0.0.0.0:5000', '[::]:5000']}":               true,
 		"admin: {listen: ''}":                                             false,
 	} {
 		_, err := config.Load(config.Sources{File: file(t, text)})
