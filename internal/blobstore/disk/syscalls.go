@@ -1,7 +1,6 @@
 package disk
 
 import (
-	"errors"
 	"io"
 	"os"
 	"slices"
@@ -88,19 +87,6 @@ func skip(parts [][]byte, n int) [][]byte {
 
 // Truncate sets the size of f. Extending a file creates a hole that uses no disk space.
 func (Kernel) Truncate(f *os.File, size int64) error { return f.Truncate(size) }
-
-// Sync flushes f's data to disk with fdatasync. After an error, any data written since the last Sync may be lost.
-func (Kernel) Sync(f *os.File) error {
-	for {
-		err := syncData(int(f.Fd()))
-		if err == nil {
-			return nil
-		}
-		if !errors.Is(err, unix.EINTR) {
-			return &os.PathError{Op: "fdatasync", Path: f.Name(), Err: err}
-		}
-	}
-}
 
 // Rename moves a file below root, replacing any file at the new name.
 func (Kernel) Rename(root *os.Root, from, to string) error { return root.Rename(from, to) }

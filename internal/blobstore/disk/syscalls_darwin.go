@@ -12,9 +12,9 @@ import (
 // ErrDamaged is the error that a corrupt file system returns.
 const ErrDamaged = unix.EIO
 
-// syncData flushes the file's data to the drive. It does not flush the drive's own cache, so the data may still be lost
-// in a power failure.
-func syncData(fd int) error { return unix.Fsync(fd) }
+// Sync flushes f's data to disk. It uses os.File.Sync, because a plain fsync on macOS leaves the data in the drive's
+// cache. After an error, any data written since the last Sync may be lost.
+func (Kernel) Sync(f *os.File) error { return f.Sync() }
 
 // StartWriting is a no-op on macOS.
 func StartWriting(*os.File, int64, int64) {}

@@ -1,6 +1,7 @@
 package disk
 
 import (
+	"errors"
 	"fmt"
 	"os"
 
@@ -10,7 +11,18 @@ import (
 // ErrDamaged is the error that a corrupt file system returns.
 const ErrDamaged = unix.EUCLEAN
 
-func syncData(fd int) error { return unix.Fdatasync(fd) }
+// Sync flushes f's data to disk with fdatasync. After an error, any data written since the last Sync may be lost.
+func (Kernel) Sync(f *os.File) error {
+	for {
+		err := unix.Fdatasync(int(f.Fd()))
+		if err == nil {
+			return nil
+		}
+		if !errors.Is(err, unix.EINTR) {
+			return &os.PathError{Op: "fdatasync", Path: f.Name(), Err: err}
+		}
+	}
+}
 
 // StartWriting starts writeback of n bytes at offset off. The next sync reports any error.
 func StartWriting(f *os.File, off, n int64) {
