@@ -61,7 +61,7 @@ func (m *Monitor) Collect(ch chan<- prometheus.Metric) {
 			"Pulls allowed per period by the quota with the fewest pulls left; NaN if none was reported for six hours.",
 			orNaN(u.RateLimit), labels)
 		gauge("p2pd_upstream_quota_remaining_pulls",
-			"Fewest pulls remaining for any of the farm's identities; NaN if no quota was reported for six hours.",
+			"Lowest remaining quota, anonymous or with the farm's accounts; NaN if none was reported for six hours.",
 			orNaN(u.RateRemaining), labels)
 	}
 
