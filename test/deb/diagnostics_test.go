@@ -89,7 +89,7 @@ func TestSetupVerifiesUpstreamAccess(t *testing.T) {
 			configure("upstreams: {harbor.corp: {}}")
 			const setting = "ca_file: /etc/docker/certs.d/harbor.corp/ca.crt"
 			h.mustExit(1, "p2pctl setup docker", setting)
-			h.run("test ! -e /etc/docker/certs.d/harbor.corp/hosts.toml && grep :5000 /etc/docker/daemon.json")
+			h.run("! grep :5000 /etc/docker/certs.d/harbor.corp/hosts.toml && grep :5000 /etc/docker/daemon.json")
 			h.mustExit(1, `p2pctl doctor --image ""`, setting)
 
 			configure("upstreams: {harbor.corp: {" + setting + "}}")

@@ -69,10 +69,10 @@ func TestSetupHandlesNonstandardDockerInstalls(t *testing.T) {
 
 			configure(fmt.Sprintf(`upstreams: {own.example: {url: "http://%s"}}`, registry))
 			u := f.addPublic(t, "plain.corp")
-			name := "127.0.0.1:5000/own.example/" + u.repo + ":1"
+			name := "localhost:5000/own.example/" + u.repo + ":1"
 			h.run("docker pull " + name + " && docker rmi " + name + " && docker pull " + name)
 			u.checkDownloads(t, 1)
-			h.mustExit(0, doctor, "pull its images as 127.0.0.1:5000/own.example/")
+			h.mustExit(0, doctor, "pull its images as localhost:5000/own.example/")
 		}},
 		{"Docker snap", func(*testing.T) {
 			configure("")
