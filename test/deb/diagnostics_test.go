@@ -149,7 +149,7 @@ func TestProxyHandlesDockerConfigChanges(t *testing.T) {
 	restartDocker := func() { h.run("systemctl reset-failed docker; systemctl restart docker") }
 
 	runEach(t, f.hosts, []step{
-		{"proxy setup removes only unmodified hosts.toml", func(t *testing.T) {
+		{"proxy setup removes mirror only from unmodified hosts.toml", func(t *testing.T) {
 			u := f.addPrivate(t, "ghcr.io")
 			u.registry.Reset()
 			h.run("docker pull " + u.name)
@@ -157,7 +157,7 @@ func TestProxyHandlesDockerConfigChanges(t *testing.T) {
 			systemtest.Notef(t, "pull made %d token requests and received %d authentication challenges",
 				s.TokenRequests, s.Challenges)
 
-			h.run("test ! -e " + ours + " && grep :5000 " + edited + " /etc/docker/daemon.json")
+			h.run("! grep :5000 " + ours + " && grep :5000 " + edited + " /etc/docker/daemon.json")
 			h.mustPrint("p2pctl setup docker", "0 files changed")
 			h.mustPrint(`p2pctl doctor --image "" || true`, "√ docker        uses the mirror", "√ proxy")
 			h.run("systemctl start p2pengine")

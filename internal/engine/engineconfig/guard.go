@@ -2,6 +2,7 @@ package engineconfig
 
 import (
 	"errors"
+	"fmt"
 	"os"
 	"path/filepath"
 	"slices"
@@ -15,14 +16,14 @@ import (
 // A guard is a hosts.toml that makes Docker verify a registry's certificate although registry-mirrors is set (ADR 48).
 // Without one, Docker 28 and later skip verification if DNS answers with a loopback address, even if the next answer
 // sends the connection elsewhere. Docker does not do so for a registry that has two hosts, so a guard adds a second
-// host that is never used.
+// host.
 
 const (
 	guardHeader = copyHeader +
 		"# Docker ignores insecure-registries if this file lists a host. Run setup after you change that list.\n"
 
-	// guardHost needs no DNS, and no program can listen on its port. Docker never contacts it, because every request
-	// needs a capability that it lacks.
+	// guardHost needs no DNS, and no program can listen on its port. Every request needs a capability that it lacks,
+	// but some versions of Docker try it for downloads anyway, and report its error if the registry fails too.
 	guardHost  = "https://127.0.0.1:0"
 	guardEntry = "[host.\"" + guardHost + "\"]\n  capabilities = [\"resolve\"]\n"
 	// exemptEntry replaces guardEntry in a file whose only purpose is to keep the guard in _default from applying.
@@ -53,6 +54,15 @@ func guardEntries(e Engine, info dockerInfo, m Mirror, trusted, insecure []strin
 		}
 	}
 
+	// A proxied registry is its own second host, so that Docker reports the proxy's errors instead of guardHost's.
+	for _, name := range m.all() {
+		dir := filepath.Dir(info.hosts(e).path(name))
+		usesOnlyGuard := certificateSettings(dir) == "" && !hasOwnDefaults(root)
+		if usesOnlyGuard && !oci.SameRegistry(name, oci.DockerHub) && e.isProxied(info, name) {
+			entries[dir] = fmt.Sprintf("[host.%q]\n", "https://"+name)
+		}
+	}
+
 	// Hosted images keep using plain HTTP on port 80, or if the node has no certificate.
 	if m.HostedPrefix != "" {
 		entries[filepath.Join(root, m.HostedPrefix)] = exemptEntry
@@ -67,6 +77,13 @@ func guardEntries(e Engine, info dockerInfo, m Mirror, trusted, insecure []strin
 		entries[dir] = guardEntry
 	}
 	return entries
+}
+
+// hasOwnDefaults reports whether the _default directory below root has settings that setup did not write.
+func hasOwnDefaults(root string) bool {
+	dir := filepath.Join(root, defaultDir)
+	file, _ := read(filepath.Join(dir, hostsFile))
+	return (file.Exists && !isGuard(file.Text)) || certificateSettings(dir) != ""
 }
 
 // setGuards adds the changes that write a guard with the given entry into each directory, and that delete all other

@@ -9,6 +9,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/pullonce/pullonce/internal/engine/dockerproxy"
 	"github.com/pullonce/pullonce/internal/support/filestat"
 	"github.com/pullonce/pullonce/test/docpage"
 )
@@ -197,5 +198,34 @@ func TestSurveyReportsOutdatedManualSetup(t *testing.T) {
 		if got := s.SetupProblem + s.SetupNotice; !strings.HasPrefix(got, c.want) || (got == "") != (c.want == "") {
 			t.Errorf("%s: survey reports %q; want %q", name, got, c.want)
 		}
+	}
+}
+
+// Docker reports the first host's error for a failed download, so the guard in _default would hide the proxy's
+// messages, such as the reason for a block.
+func TestGuardsListProxiedRegistryFirst(t *testing.T) {
+	for name, c := range map[string]struct {
+		file, text string
+		want       bool
+	}{
+		"default":        {daemonFile, "{}\n", true},
+		"private CA":     {"certs.d/corp.example/ca.crt", "", false},
+		"CA in _default": {"certs.d/_default/ca.crt", "", false},
+		"own default":    {"certs.d/_default/hosts.toml", "[host.a]\n", false},
+	} {
+		t.Run(name, func(t *testing.T) {
+			e := packagedDocker(t, map[string]string{c.file: c.text})
+			e.plannedProxy = &dockerproxy.Config{Registries: map[string]dockerproxy.Registry{"corp.example": {}}}
+			m := hostedMirror
+			m.Upstreams = []string{"docker.io", "corp.example"}
+			before := filesIn(t, e.Dir)
+			apply(t, e, m)
+
+			text := filesIn(t, dockerHostsDir(e))["corp.example/"+hostsFile]
+			if got := isGuard(text) && strings.Contains(text, `[host."https://corp.example"]`); got != c.want {
+				t.Errorf("hosts.toml = %q; want a guard that lists the registry: %v", text, c.want)
+			}
+			checkStableAndReversible(t, e, m, before)
+		})
 	}
 }

@@ -405,11 +405,13 @@ func withoutHosts(text string, drop func(url string) bool) (string, error) {
 	return text, err
 }
 
-// hosts returns the host URLs in a hosts.toml, in the order that containerd tries them. It omits guardHost.
+// hosts returns the host URLs in a hosts.toml, in the order that containerd tries them. It omits the host that a
+// guard adds.
 func hosts(text string) (urls []string, err error) {
 	meta, err := toml.Decode(text, new(map[string]any))
 	for _, key := range meta.Keys() {
-		if len(key) == 2 && key[0] == "host" && key[1] != guardHost {
+		isFromGuard := slices.Contains(key, guardHost) || strings.HasPrefix(text, guardHeader)
+		if len(key) == 2 && key[0] == "host" && !isFromGuard {
 			urls = append(urls, key[1])
 		}
 	}
