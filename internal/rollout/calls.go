@@ -59,6 +59,7 @@ var (
 	callRetain       = newCall("Retain", (*server).Retain, 10*time.Minute)
 	callSlot         = newCall("Slot", (*server).Slot, 2*slotWait)
 	callRunning      = newCall("Running", (*server).Running, time.Minute)
+	callRemovalLog   = newCall("RemovalLog", (*server).RemovalLog, 10*time.Second)
 )
 
 const (

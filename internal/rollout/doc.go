@@ -14,8 +14,8 @@
 //
 //   - scheduler (slots.go) decides when this host's engine pulls an image.
 //   - client (calls.go) calls members, including this node.
-//   - server (server.go) handles those calls. wire.go converts and validates their messages, and removals.go catches up
-//     on the removals whose calls this node has missed.
+//   - server (server.go) handles those calls. wire.go converts and validates their messages, and removals.go and
+//     removallog.go catch up on the removals whose calls this node has missed.
 //   - leader (leader.go) applies changes to the catalog.
 //   - keepRuleSet (keepwarm.go) tracks the keep rules.
 //   - cache (cache.go) lists and removes the images on this node's disk.

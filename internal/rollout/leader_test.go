@@ -87,8 +87,8 @@ func TestJoinHostsCoversBothSelectors(t *testing.T) {
 	}
 }
 
-// Removals never expire, so the plan must drop the oldest ones to leave room for warm-up jobs (P4).
-func TestRecordRemovalDropsOldest(t *testing.T) {
+// Removals never expire, so the plan must give up the oldest to leave room for warm-up jobs (P4).
+func TestRecordRemovalMovesOldestToLog(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		catalog := state.NewMachine()
 		digest := func(i int) oci.Digest { return oci.FromBytes(oci.SHA256, fmt.Append(nil, i)) }
@@ -113,6 +113,19 @@ func TestRecordRemovalDropsOldest(t *testing.T) {
 		}
 		if want := []oci.Digest{digest(6), digest(7), digest(8), digest(9)}; !slices.Equal(got, want) {
 			t.Errorf("removals in the plan = %v; want the last four, %v", got, want)
+		}
+
+		var entries [][]byte
+		for s := range catalog.View().Settings(removalLogKeys, "") {
+			entries = append(entries, s.Value)
+		}
+		got = nil
+		for _, r := range parseRemovalLog(entries) {
+			got = append(got, r.image.Digest)
+		}
+		want := []oci.Digest{digest(0), digest(1), digest(2), digest(3), digest(4), digest(5)}
+		if !slices.Equal(got, want) {
+			t.Errorf("removals in the log = %v; want the first six, %v", got, want)
 		}
 	})
 }

@@ -28,6 +28,8 @@ type imagePlan struct {
 	Earlier map[oci.Image][]oci.Digest `json:"earlier,omitempty"`
 	// Removals lists the most recent removals of cached images, oldest first. They are not saved to disk.
 	Removals []removal `json:"-"`
+	// RemovalLogEnd is the last position in the log of older removals, or "" if there are none.
+	RemovalLogEnd string `json:"-"`
 	// Former holds the rules of the farm that this node has left, until they end.
 	Former formerRules `json:"former,omitzero"`
 }
@@ -112,6 +114,9 @@ func parsePlan(from catalog.Plan) *imagePlan {
 		if r, ok := parseRemoval(s); ok {
 			p.Removals = append(p.Removals, r)
 		}
+		if s.Key == removalLogEndKey {
+			p.RemovalLogEnd = parseRemovalLogEnd(s.Value)
+		}
 
 		var w warmupJob
 		if json.Unmarshal(s.Value, &w) != nil {
@@ -185,6 +190,7 @@ func (p *imagePlan) withoutExpired() *imagePlan {
 	rest.Blocks = p.Blocks
 	rest.Earlier = p.Earlier
 	rest.Removals = p.Removals
+	rest.RemovalLogEnd = p.RemovalLogEnd
 	rest.Former = p.Former
 	return rest
 }

@@ -23,7 +23,7 @@ const (
 	removalKeys = state.WarmKeys + "-removed/"
 	// removalTime is the layout of the time in a key. It sorts chronologically.
 	removalTime = "2006-01-02T15:04:05.000000000Z"
-	// maxRemovalBytes limits the size of all removals in the plan. The oldest are dropped first.
+	// maxRemovalBytes limits the size of all removals in the plan. The oldest move to the removal log.
 	maxRemovalBytes = maxPlanBytes / 8
 	// maxRemovedParts keeps a removal within the size limit of one setting.
 	maxRemovedParts = 400
@@ -58,8 +58,8 @@ func parseRemoval(s catalog.Setting) (r removal, ok bool) {
 	return r, timeErr == nil && nameErr == nil
 }
 
-// recordRemoval returns the actions that add the removal of image to the plan, and drop the oldest removals if there
-// are too many.
+// recordRemoval returns the actions that add the removal of image to the plan, and move the oldest removals to the
+// removal log if there are too many.
 func recordRemoval(v catalog.View, image oci.Image, parts []oci.Digest) []catalog.Action {
 	digests := []oci.Digest{image.Digest}
 	for _, d := range parts {
@@ -72,15 +72,16 @@ func recordRemoval(v catalog.View, image oci.Image, parts []oci.Digest) []catalo
 	raw, _ := json.Marshal(digests) //nolint:errchkjson // it has only digests
 	actions := []catalog.Action{catalog.SetSetting{Key: key, Value: raw}}
 
+	var oldest []catalog.Setting
 	excess := settingBytes(v, removalKeys) + len(key) + len(raw) - maxRemovalBytes
 	for s := range v.Settings(removalKeys, "") {
 		if excess <= 0 {
 			break
 		}
 		excess -= len(s.Key) + len(s.Value)
-		actions = append(actions, catalog.SetSetting{Key: s.Key})
+		oldest = append(oldest, s)
 	}
-	return actions
+	return append(actions, moveToRemovalLog(v, oldest)...)
 }
 
 // lastRemoval returns the latest removal of image, or the zero removal if the plan has none.
@@ -111,8 +112,8 @@ func (s *server) markApplied(r removal) {
 	_ = s.deps.Store.PutRecord(RemovalRecord, r.key, []byte("{}"), time.Time{}) // without it, r is only applied again
 }
 
-// applyMissedRemovals applies the plan's removals that this node has missed, whenever wake signals, until ctx is done.
-func (s *server) applyMissedRemovals(ctx context.Context, wake <-chan struct{}) {
+// applyMissedRemovals applies the removals that this node has missed, whenever wake signals, until ctx is done.
+func (s *server) applyMissedRemovals(ctx context.Context, cl *client, wake <-chan struct{}) {
 	for {
 		select {
 		case <-ctx.Done():
@@ -120,13 +121,33 @@ func (s *server) applyMissedRemovals(ctx context.Context, wake <-chan struct{}) 
 		case <-wake:
 		}
 
-		for _, r := range s.follower.latest().plan.Removals {
-			if err := s.applyIfMissed(ctx, r); err != nil && ctx.Err() == nil {
-				s.log.Warn("cannot remove an image that was removed while this node was unreachable, retrying",
-					slog.String("image", r.image.String()), slog.Any("error", err))
-			}
+		p := s.follower.latest().plan
+		s.applyAllMissed(ctx, p.Removals)
+		if p.Hash == nil { // a plan from disk has no RemovalLogEnd
+			continue
+		}
+		if err := s.applyRemovalLog(ctx, cl, p.RemovalLogEnd); err != nil && ctx.Err() == nil {
+			s.log.Warn("cannot check for images that were removed while this node was unreachable, retrying",
+				slog.Any("error", err))
 		}
 	}
+}
+
+// applyAllMissed calls applyIfMissed for each removal. It logs any errors, and reports whether there were none.
+func (s *server) applyAllMissed(ctx context.Context, removals []removal) (ok bool) {
+	ok = true
+	for _, r := range removals {
+		err := s.applyIfMissed(ctx, r)
+		if ctx.Err() != nil {
+			return false
+		}
+		if err != nil {
+			ok = false
+			s.log.Warn("cannot remove an image that was removed while this node was unreachable, retrying",
+				slog.String("image", r.image.String()), slog.Any("error", err))
+		}
+	}
+	return ok
 }
 
 // applyIfMissed applies r unless this node has already done so. It leaves the parts that the upstream has supplied

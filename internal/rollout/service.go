@@ -85,7 +85,7 @@ func (s *Service) Run(ctx context.Context) error {
 	work.Go(func() { s.reportRunning(ctx) })
 	work.Go(func() { s.announceUnlinked(ctx) })
 	checkRemovals := make(chan struct{}, 1)
-	work.Go(func() { s.server.applyMissedRemovals(ctx, checkRemovals) })
+	work.Go(func() { s.server.applyMissedRemovals(ctx, s.client, checkRemovals) })
 
 	for {
 		next := s.cfg.PollInterval

@@ -165,7 +165,7 @@ func (x ChangeRequest_Kind) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use ChangeRequest_Kind.Descriptor instead.
 func (ChangeRequest_Kind) EnumDescriptor() ([]byte, []int) {
-	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{24, 0}
+	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{26, 0}
 }
 
 type SlotRequest_Action int32
@@ -217,7 +217,7 @@ func (x SlotRequest_Action) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use SlotRequest_Action.Descriptor instead.
 func (SlotRequest_Action) EnumDescriptor() ([]byte, []int) {
-	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{28, 0}
+	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{30, 0}
 }
 
 // Engine describes a host's container engine, for the repositories in the request.
@@ -1367,6 +1367,102 @@ func (*RemoveCachedReply) Descriptor() ([]byte, []int) {
 	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{19}
 }
 
+type RemovalLogRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	After         string                 `protobuf:"bytes,1,opt,name=after,proto3" json:"after,omitempty"` // a position in the log; empty for the first page
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RemovalLogRequest) Reset() {
+	*x = RemovalLogRequest{}
+	mi := &file_proto_rollout_rollout_proto_msgTypes[20]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RemovalLogRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RemovalLogRequest) ProtoMessage() {}
+
+func (x *RemovalLogRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_proto_rollout_rollout_proto_msgTypes[20]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RemovalLogRequest.ProtoReflect.Descriptor instead.
+func (*RemovalLogRequest) Descriptor() ([]byte, []int) {
+	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{20}
+}
+
+func (x *RemovalLogRequest) GetAfter() string {
+	if x != nil {
+		return x.After
+	}
+	return ""
+}
+
+type RemovalLogReply struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Removals      [][]byte               `protobuf:"bytes,1,rep,name=removals,proto3" json:"removals,omitempty"` // as JSON, oldest first
+	Last          string                 `protobuf:"bytes,2,opt,name=last,proto3" json:"last,omitempty"`         // position of the last removal; empty if the server has none after the requested position
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RemovalLogReply) Reset() {
+	*x = RemovalLogReply{}
+	mi := &file_proto_rollout_rollout_proto_msgTypes[21]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RemovalLogReply) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RemovalLogReply) ProtoMessage() {}
+
+func (x *RemovalLogReply) ProtoReflect() protoreflect.Message {
+	mi := &file_proto_rollout_rollout_proto_msgTypes[21]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RemovalLogReply.ProtoReflect.Descriptor instead.
+func (*RemovalLogReply) Descriptor() ([]byte, []int) {
+	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{21}
+}
+
+func (x *RemovalLogReply) GetRemovals() [][]byte {
+	if x != nil {
+		return x.Removals
+	}
+	return nil
+}
+
+func (x *RemovalLogReply) GetLast() string {
+	if x != nil {
+		return x.Last
+	}
+	return ""
+}
+
 type UnlinkRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Links         []string               `protobuf:"bytes,1,rep,name=links,proto3" json:"links,omitempty"` // as REPOSITORY@DIGEST
@@ -1376,7 +1472,7 @@ type UnlinkRequest struct {
 
 func (x *UnlinkRequest) Reset() {
 	*x = UnlinkRequest{}
-	mi := &file_proto_rollout_rollout_proto_msgTypes[20]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1388,7 +1484,7 @@ func (x *UnlinkRequest) String() string {
 func (*UnlinkRequest) ProtoMessage() {}
 
 func (x *UnlinkRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_rollout_rollout_proto_msgTypes[20]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1401,7 +1497,7 @@ func (x *UnlinkRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UnlinkRequest.ProtoReflect.Descriptor instead.
 func (*UnlinkRequest) Descriptor() ([]byte, []int) {
-	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{20}
+	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *UnlinkRequest) GetLinks() []string {
@@ -1419,7 +1515,7 @@ type UnlinkReply struct {
 
 func (x *UnlinkReply) Reset() {
 	*x = UnlinkReply{}
-	mi := &file_proto_rollout_rollout_proto_msgTypes[21]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1431,7 +1527,7 @@ func (x *UnlinkReply) String() string {
 func (*UnlinkReply) ProtoMessage() {}
 
 func (x *UnlinkReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_rollout_rollout_proto_msgTypes[21]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1444,7 +1540,7 @@ func (x *UnlinkReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UnlinkReply.ProtoReflect.Descriptor instead.
 func (*UnlinkReply) Descriptor() ([]byte, []int) {
-	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{21}
+	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{23}
 }
 
 // Hosts selects the hosts to warm.
@@ -1458,7 +1554,7 @@ type Hosts struct {
 
 func (x *Hosts) Reset() {
 	*x = Hosts{}
-	mi := &file_proto_rollout_rollout_proto_msgTypes[22]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1470,7 +1566,7 @@ func (x *Hosts) String() string {
 func (*Hosts) ProtoMessage() {}
 
 func (x *Hosts) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_rollout_rollout_proto_msgTypes[22]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1483,7 +1579,7 @@ func (x *Hosts) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Hosts.ProtoReflect.Descriptor instead.
 func (*Hosts) Descriptor() ([]byte, []int) {
-	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{22}
+	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *Hosts) GetText() string {
@@ -1516,7 +1612,7 @@ type Block struct {
 
 func (x *Block) Reset() {
 	*x = Block{}
-	mi := &file_proto_rollout_rollout_proto_msgTypes[23]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1528,7 +1624,7 @@ func (x *Block) String() string {
 func (*Block) ProtoMessage() {}
 
 func (x *Block) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_rollout_rollout_proto_msgTypes[23]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1541,7 +1637,7 @@ func (x *Block) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Block.ProtoReflect.Descriptor instead.
 func (*Block) Descriptor() ([]byte, []int) {
-	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{23}
+	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *Block) GetDigest() string {
@@ -1622,7 +1718,7 @@ type ChangeRequest struct {
 
 func (x *ChangeRequest) Reset() {
 	*x = ChangeRequest{}
-	mi := &file_proto_rollout_rollout_proto_msgTypes[24]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1634,7 +1730,7 @@ func (x *ChangeRequest) String() string {
 func (*ChangeRequest) ProtoMessage() {}
 
 func (x *ChangeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_rollout_rollout_proto_msgTypes[24]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1647,7 +1743,7 @@ func (x *ChangeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ChangeRequest.ProtoReflect.Descriptor instead.
 func (*ChangeRequest) Descriptor() ([]byte, []int) {
-	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{24}
+	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *ChangeRequest) GetKind() ChangeRequest_Kind {
@@ -1800,7 +1896,7 @@ type ChangeReply struct {
 
 func (x *ChangeReply) Reset() {
 	*x = ChangeReply{}
-	mi := &file_proto_rollout_rollout_proto_msgTypes[25]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1812,7 +1908,7 @@ func (x *ChangeReply) String() string {
 func (*ChangeReply) ProtoMessage() {}
 
 func (x *ChangeReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_rollout_rollout_proto_msgTypes[25]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1825,7 +1921,7 @@ func (x *ChangeReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ChangeReply.ProtoReflect.Descriptor instead.
 func (*ChangeReply) Descriptor() ([]byte, []int) {
-	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{25}
+	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *ChangeReply) GetRemoved() []string {
@@ -1852,7 +1948,7 @@ type RetainRequest struct {
 
 func (x *RetainRequest) Reset() {
 	*x = RetainRequest{}
-	mi := &file_proto_rollout_rollout_proto_msgTypes[26]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1864,7 +1960,7 @@ func (x *RetainRequest) String() string {
 func (*RetainRequest) ProtoMessage() {}
 
 func (x *RetainRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_rollout_rollout_proto_msgTypes[26]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1877,7 +1973,7 @@ func (x *RetainRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RetainRequest.ProtoReflect.Descriptor instead.
 func (*RetainRequest) Descriptor() ([]byte, []int) {
-	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{26}
+	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *RetainRequest) GetDryRun() bool {
@@ -1906,7 +2002,7 @@ type RetainReply struct {
 
 func (x *RetainReply) Reset() {
 	*x = RetainReply{}
-	mi := &file_proto_rollout_rollout_proto_msgTypes[27]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1918,7 +2014,7 @@ func (x *RetainReply) String() string {
 func (*RetainReply) ProtoMessage() {}
 
 func (x *RetainReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_rollout_rollout_proto_msgTypes[27]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1931,7 +2027,7 @@ func (x *RetainReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RetainReply.ProtoReflect.Descriptor instead.
 func (*RetainReply) Descriptor() ([]byte, []int) {
-	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{27}
+	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *RetainReply) GetRemovedTags() int64 {
@@ -1973,7 +2069,7 @@ type SlotRequest struct {
 
 func (x *SlotRequest) Reset() {
 	*x = SlotRequest{}
-	mi := &file_proto_rollout_rollout_proto_msgTypes[28]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1985,7 +2081,7 @@ func (x *SlotRequest) String() string {
 func (*SlotRequest) ProtoMessage() {}
 
 func (x *SlotRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_rollout_rollout_proto_msgTypes[28]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1998,7 +2094,7 @@ func (x *SlotRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SlotRequest.ProtoReflect.Descriptor instead.
 func (*SlotRequest) Descriptor() ([]byte, []int) {
-	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{28}
+	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *SlotRequest) GetAction() SlotRequest_Action {
@@ -2031,7 +2127,7 @@ type SlotReply struct {
 
 func (x *SlotReply) Reset() {
 	*x = SlotReply{}
-	mi := &file_proto_rollout_rollout_proto_msgTypes[29]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2043,7 +2139,7 @@ func (x *SlotReply) String() string {
 func (*SlotReply) ProtoMessage() {}
 
 func (x *SlotReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_rollout_rollout_proto_msgTypes[29]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2056,7 +2152,7 @@ func (x *SlotReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SlotReply.ProtoReflect.Descriptor instead.
 func (*SlotReply) Descriptor() ([]byte, []int) {
-	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{29}
+	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *SlotReply) GetAcquired() bool {
@@ -2076,7 +2172,7 @@ type RunningRequest struct {
 
 func (x *RunningRequest) Reset() {
 	*x = RunningRequest{}
-	mi := &file_proto_rollout_rollout_proto_msgTypes[30]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2088,7 +2184,7 @@ func (x *RunningRequest) String() string {
 func (*RunningRequest) ProtoMessage() {}
 
 func (x *RunningRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_rollout_rollout_proto_msgTypes[30]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2101,7 +2197,7 @@ func (x *RunningRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RunningRequest.ProtoReflect.Descriptor instead.
 func (*RunningRequest) Descriptor() ([]byte, []int) {
-	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{30}
+	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *RunningRequest) GetImages() []string {
@@ -2126,7 +2222,7 @@ type RunningReply struct {
 
 func (x *RunningReply) Reset() {
 	*x = RunningReply{}
-	mi := &file_proto_rollout_rollout_proto_msgTypes[31]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2138,7 +2234,7 @@ func (x *RunningReply) String() string {
 func (*RunningReply) ProtoMessage() {}
 
 func (x *RunningReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_rollout_rollout_proto_msgTypes[31]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2151,7 +2247,7 @@ func (x *RunningReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RunningReply.ProtoReflect.Descriptor instead.
 func (*RunningReply) Descriptor() ([]byte, []int) {
-	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{31}
+	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{33}
 }
 
 // Keep is an image that stays warm indefinitely.
@@ -2169,7 +2265,7 @@ type ListHostedReply_Keep struct {
 
 func (x *ListHostedReply_Keep) Reset() {
 	*x = ListHostedReply_Keep{}
-	mi := &file_proto_rollout_rollout_proto_msgTypes[34]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2181,7 +2277,7 @@ func (x *ListHostedReply_Keep) String() string {
 func (*ListHostedReply_Keep) ProtoMessage() {}
 
 func (x *ListHostedReply_Keep) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_rollout_rollout_proto_msgTypes[34]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2250,7 +2346,7 @@ type WatchReply_Layer struct {
 
 func (x *WatchReply_Layer) Reset() {
 	*x = WatchReply_Layer{}
-	mi := &file_proto_rollout_rollout_proto_msgTypes[35]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2262,7 +2358,7 @@ func (x *WatchReply_Layer) String() string {
 func (*WatchReply_Layer) ProtoMessage() {}
 
 func (x *WatchReply_Layer) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_rollout_rollout_proto_msgTypes[35]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2312,7 +2408,7 @@ type ChangeReply_Deleted struct {
 
 func (x *ChangeReply_Deleted) Reset() {
 	*x = ChangeReply_Deleted{}
-	mi := &file_proto_rollout_rollout_proto_msgTypes[37]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2324,7 +2420,7 @@ func (x *ChangeReply_Deleted) String() string {
 func (*ChangeReply_Deleted) ProtoMessage() {}
 
 func (x *ChangeReply_Deleted) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_rollout_rollout_proto_msgTypes[37]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2337,7 +2433,7 @@ func (x *ChangeReply_Deleted) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ChangeReply_Deleted.ProtoReflect.Descriptor instead.
 func (*ChangeReply_Deleted) Descriptor() ([]byte, []int) {
-	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{25, 0}
+	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{27, 0}
 }
 
 func (x *ChangeReply_Deleted) GetNames() []string {
@@ -2379,7 +2475,7 @@ type RetainReply_Decision struct {
 
 func (x *RetainReply_Decision) Reset() {
 	*x = RetainReply_Decision{}
-	mi := &file_proto_rollout_rollout_proto_msgTypes[38]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2391,7 +2487,7 @@ func (x *RetainReply_Decision) String() string {
 func (*RetainReply_Decision) ProtoMessage() {}
 
 func (x *RetainReply_Decision) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_rollout_rollout_proto_msgTypes[38]
+	mi := &file_proto_rollout_rollout_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2404,7 +2500,7 @@ func (x *RetainReply_Decision) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RetainReply_Decision.ProtoReflect.Descriptor instead.
 func (*RetainReply_Decision) Descriptor() ([]byte, []int) {
-	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{27, 0}
+	return file_proto_rollout_rollout_proto_rawDescGZIP(), []int{29, 0}
 }
 
 func (x *RetainReply_Decision) GetImage() string {
@@ -2535,7 +2631,12 @@ const file_proto_rollout_rollout_proto_rawDesc = "" +
 	"\x13RemoveCachedRequest\x12\x14\n" +
 	"\x05image\x18\x01 \x01(\tR\x05image\x12\x18\n" +
 	"\adigests\x18\x02 \x03(\tR\adigests\"\x13\n" +
-	"\x11RemoveCachedReply\"%\n" +
+	"\x11RemoveCachedReply\")\n" +
+	"\x11RemovalLogRequest\x12\x14\n" +
+	"\x05after\x18\x01 \x01(\tR\x05after\"A\n" +
+	"\x0fRemovalLogReply\x12\x1a\n" +
+	"\bremovals\x18\x01 \x03(\fR\bremovals\x12\x12\n" +
+	"\x04last\x18\x02 \x01(\tR\x04last\"%\n" +
 	"\rUnlinkRequest\x12\x14\n" +
 	"\x05links\x18\x01 \x03(\tR\x05links\"\r\n" +
 	"\vUnlinkReply\"6\n" +
@@ -2635,7 +2736,8 @@ const file_proto_rollout_rollout_proto_rawDesc = "" +
 	"\x0eRunningRequest\x12\x16\n" +
 	"\x06images\x18\x01 \x03(\tR\x06images\x12\x1a\n" +
 	"\bplatform\x18\x02 \x01(\tR\bplatform\"\x0e\n" +
-	"\fRunningReply2\xd5\t\n" +
+	"\fRunningReply2\xab\n" +
+	"\n" +
 	"\aRollout\x12C\n" +
 	"\x05Check\x12\x1d.pullonce.rollout.HostRequest\x1a\x1b.pullonce.rollout.HostReply\x12F\n" +
 	"\bProgress\x12\x1d.pullonce.rollout.HostRequest\x1a\x1b.pullonce.rollout.HostReply\x12B\n" +
@@ -2648,7 +2750,9 @@ const file_proto_rollout_rollout_proto_rawDesc = "" +
 	"ListTagged\x12\x1d.pullonce.rollout.ListRequest\x1a!.pullonce.rollout.ListStoredReply\x12E\n" +
 	"\x05Watch\x12\x1e.pullonce.rollout.WatchRequest\x1a\x1c.pullonce.rollout.WatchReply\x12W\n" +
 	"\vDeployments\x12$.pullonce.rollout.DeploymentsRequest\x1a\".pullonce.rollout.DeploymentsReply\x12Z\n" +
-	"\fRemoveCached\x12%.pullonce.rollout.RemoveCachedRequest\x1a#.pullonce.rollout.RemoveCachedReply\x12H\n" +
+	"\fRemoveCached\x12%.pullonce.rollout.RemoveCachedRequest\x1a#.pullonce.rollout.RemoveCachedReply\x12T\n" +
+	"\n" +
+	"RemovalLog\x12#.pullonce.rollout.RemovalLogRequest\x1a!.pullonce.rollout.RemovalLogReply\x12H\n" +
 	"\x06Unlink\x12\x1f.pullonce.rollout.UnlinkRequest\x1a\x1d.pullonce.rollout.UnlinkReply\x12H\n" +
 	"\x06Change\x12\x1f.pullonce.rollout.ChangeRequest\x1a\x1d.pullonce.rollout.ChangeReply\x12N\n" +
 	"\n" +
@@ -2670,7 +2774,7 @@ func file_proto_rollout_rollout_proto_rawDescGZIP() []byte {
 }
 
 var file_proto_rollout_rollout_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
-var file_proto_rollout_rollout_proto_msgTypes = make([]protoimpl.MessageInfo, 39)
+var file_proto_rollout_rollout_proto_msgTypes = make([]protoimpl.MessageInfo, 41)
 var file_proto_rollout_rollout_proto_goTypes = []any{
 	(HostReply_Step)(0),          // 0: pullonce.rollout.HostReply.Step
 	(ChangeRequest_Kind)(0),      // 1: pullonce.rollout.ChangeRequest.Kind
@@ -2695,46 +2799,48 @@ var file_proto_rollout_rollout_proto_goTypes = []any{
 	(*WatchReply)(nil),           // 20: pullonce.rollout.WatchReply
 	(*RemoveCachedRequest)(nil),  // 21: pullonce.rollout.RemoveCachedRequest
 	(*RemoveCachedReply)(nil),    // 22: pullonce.rollout.RemoveCachedReply
-	(*UnlinkRequest)(nil),        // 23: pullonce.rollout.UnlinkRequest
-	(*UnlinkReply)(nil),          // 24: pullonce.rollout.UnlinkReply
-	(*Hosts)(nil),                // 25: pullonce.rollout.Hosts
-	(*Block)(nil),                // 26: pullonce.rollout.Block
-	(*ChangeRequest)(nil),        // 27: pullonce.rollout.ChangeRequest
-	(*ChangeReply)(nil),          // 28: pullonce.rollout.ChangeReply
-	(*RetainRequest)(nil),        // 29: pullonce.rollout.RetainRequest
-	(*RetainReply)(nil),          // 30: pullonce.rollout.RetainReply
-	(*SlotRequest)(nil),          // 31: pullonce.rollout.SlotRequest
-	(*SlotReply)(nil),            // 32: pullonce.rollout.SlotReply
-	(*RunningRequest)(nil),       // 33: pullonce.rollout.RunningRequest
-	(*RunningReply)(nil),         // 34: pullonce.rollout.RunningReply
-	nil,                          // 35: pullonce.rollout.Engine.TagsEntry
-	nil,                          // 36: pullonce.rollout.Engine.RunningEntry
-	(*ListHostedReply_Keep)(nil), // 37: pullonce.rollout.ListHostedReply.Keep
-	(*WatchReply_Layer)(nil),     // 38: pullonce.rollout.WatchReply.Layer
-	nil,                          // 39: pullonce.rollout.WatchReply.FromPeersEntry
-	(*ChangeReply_Deleted)(nil),  // 40: pullonce.rollout.ChangeReply.Deleted
-	(*RetainReply_Decision)(nil), // 41: pullonce.rollout.RetainReply.Decision
+	(*RemovalLogRequest)(nil),    // 23: pullonce.rollout.RemovalLogRequest
+	(*RemovalLogReply)(nil),      // 24: pullonce.rollout.RemovalLogReply
+	(*UnlinkRequest)(nil),        // 25: pullonce.rollout.UnlinkRequest
+	(*UnlinkReply)(nil),          // 26: pullonce.rollout.UnlinkReply
+	(*Hosts)(nil),                // 27: pullonce.rollout.Hosts
+	(*Block)(nil),                // 28: pullonce.rollout.Block
+	(*ChangeRequest)(nil),        // 29: pullonce.rollout.ChangeRequest
+	(*ChangeReply)(nil),          // 30: pullonce.rollout.ChangeReply
+	(*RetainRequest)(nil),        // 31: pullonce.rollout.RetainRequest
+	(*RetainReply)(nil),          // 32: pullonce.rollout.RetainReply
+	(*SlotRequest)(nil),          // 33: pullonce.rollout.SlotRequest
+	(*SlotReply)(nil),            // 34: pullonce.rollout.SlotReply
+	(*RunningRequest)(nil),       // 35: pullonce.rollout.RunningRequest
+	(*RunningReply)(nil),         // 36: pullonce.rollout.RunningReply
+	nil,                          // 37: pullonce.rollout.Engine.TagsEntry
+	nil,                          // 38: pullonce.rollout.Engine.RunningEntry
+	(*ListHostedReply_Keep)(nil), // 39: pullonce.rollout.ListHostedReply.Keep
+	(*WatchReply_Layer)(nil),     // 40: pullonce.rollout.WatchReply.Layer
+	nil,                          // 41: pullonce.rollout.WatchReply.FromPeersEntry
+	(*ChangeReply_Deleted)(nil),  // 42: pullonce.rollout.ChangeReply.Deleted
+	(*RetainReply_Decision)(nil), // 43: pullonce.rollout.RetainReply.Decision
 }
 var file_proto_rollout_rollout_proto_depIdxs = []int32{
-	35, // 0: pullonce.rollout.Engine.tags:type_name -> pullonce.rollout.Engine.TagsEntry
-	36, // 1: pullonce.rollout.Engine.running:type_name -> pullonce.rollout.Engine.RunningEntry
+	37, // 0: pullonce.rollout.Engine.tags:type_name -> pullonce.rollout.Engine.TagsEntry
+	38, // 1: pullonce.rollout.Engine.running:type_name -> pullonce.rollout.Engine.RunningEntry
 	5,  // 2: pullonce.rollout.HostRequest.warmup:type_name -> pullonce.rollout.Warmup
-	25, // 3: pullonce.rollout.Warmup.hosts:type_name -> pullonce.rollout.Hosts
+	27, // 3: pullonce.rollout.Warmup.hosts:type_name -> pullonce.rollout.Hosts
 	0,  // 4: pullonce.rollout.HostReply.step:type_name -> pullonce.rollout.HostReply.Step
 	3,  // 5: pullonce.rollout.HostReply.engine:type_name -> pullonce.rollout.Engine
 	3,  // 6: pullonce.rollout.SyncReply.engine:type_name -> pullonce.rollout.Engine
 	14, // 7: pullonce.rollout.ListStoredReply.images:type_name -> pullonce.rollout.ListedImage
 	3,  // 8: pullonce.rollout.ListStoredReply.engine:type_name -> pullonce.rollout.Engine
 	14, // 9: pullonce.rollout.ListHostedReply.images:type_name -> pullonce.rollout.ListedImage
-	37, // 10: pullonce.rollout.ListHostedReply.keeps:type_name -> pullonce.rollout.ListHostedReply.Keep
-	38, // 11: pullonce.rollout.WatchReply.layers:type_name -> pullonce.rollout.WatchReply.Layer
-	39, // 12: pullonce.rollout.WatchReply.from_peers:type_name -> pullonce.rollout.WatchReply.FromPeersEntry
+	39, // 10: pullonce.rollout.ListHostedReply.keeps:type_name -> pullonce.rollout.ListHostedReply.Keep
+	40, // 11: pullonce.rollout.WatchReply.layers:type_name -> pullonce.rollout.WatchReply.Layer
+	41, // 12: pullonce.rollout.WatchReply.from_peers:type_name -> pullonce.rollout.WatchReply.FromPeersEntry
 	3,  // 13: pullonce.rollout.WatchReply.engine:type_name -> pullonce.rollout.Engine
 	1,  // 14: pullonce.rollout.ChangeRequest.kind:type_name -> pullonce.rollout.ChangeRequest.Kind
-	25, // 15: pullonce.rollout.ChangeRequest.hosts:type_name -> pullonce.rollout.Hosts
-	26, // 16: pullonce.rollout.ChangeRequest.block:type_name -> pullonce.rollout.Block
-	40, // 17: pullonce.rollout.ChangeReply.deleted:type_name -> pullonce.rollout.ChangeReply.Deleted
-	41, // 18: pullonce.rollout.RetainReply.decisions:type_name -> pullonce.rollout.RetainReply.Decision
+	27, // 15: pullonce.rollout.ChangeRequest.hosts:type_name -> pullonce.rollout.Hosts
+	28, // 16: pullonce.rollout.ChangeRequest.block:type_name -> pullonce.rollout.Block
+	42, // 17: pullonce.rollout.ChangeReply.deleted:type_name -> pullonce.rollout.ChangeReply.Deleted
+	43, // 18: pullonce.rollout.RetainReply.decisions:type_name -> pullonce.rollout.RetainReply.Decision
 	2,  // 19: pullonce.rollout.SlotRequest.action:type_name -> pullonce.rollout.SlotRequest.Action
 	4,  // 20: pullonce.rollout.Rollout.Check:input_type -> pullonce.rollout.HostRequest
 	4,  // 21: pullonce.rollout.Rollout.Progress:input_type -> pullonce.rollout.HostRequest
@@ -2746,30 +2852,32 @@ var file_proto_rollout_rollout_proto_depIdxs = []int32{
 	19, // 27: pullonce.rollout.Rollout.Watch:input_type -> pullonce.rollout.WatchRequest
 	17, // 28: pullonce.rollout.Rollout.Deployments:input_type -> pullonce.rollout.DeploymentsRequest
 	21, // 29: pullonce.rollout.Rollout.RemoveCached:input_type -> pullonce.rollout.RemoveCachedRequest
-	23, // 30: pullonce.rollout.Rollout.Unlink:input_type -> pullonce.rollout.UnlinkRequest
-	27, // 31: pullonce.rollout.Rollout.Change:input_type -> pullonce.rollout.ChangeRequest
-	13, // 32: pullonce.rollout.Rollout.ListHosted:input_type -> pullonce.rollout.ListRequest
-	29, // 33: pullonce.rollout.Rollout.Retain:input_type -> pullonce.rollout.RetainRequest
-	31, // 34: pullonce.rollout.Rollout.Slot:input_type -> pullonce.rollout.SlotRequest
-	33, // 35: pullonce.rollout.Rollout.Running:input_type -> pullonce.rollout.RunningRequest
-	6,  // 36: pullonce.rollout.Rollout.Check:output_type -> pullonce.rollout.HostReply
-	6,  // 37: pullonce.rollout.Rollout.Progress:output_type -> pullonce.rollout.HostReply
-	8,  // 38: pullonce.rollout.Rollout.Sync:output_type -> pullonce.rollout.SyncReply
-	10, // 39: pullonce.rollout.Rollout.Resolve:output_type -> pullonce.rollout.ResolveReply
-	12, // 40: pullonce.rollout.Rollout.LastKnown:output_type -> pullonce.rollout.LastKnownReply
-	15, // 41: pullonce.rollout.Rollout.ListStored:output_type -> pullonce.rollout.ListStoredReply
-	15, // 42: pullonce.rollout.Rollout.ListTagged:output_type -> pullonce.rollout.ListStoredReply
-	20, // 43: pullonce.rollout.Rollout.Watch:output_type -> pullonce.rollout.WatchReply
-	18, // 44: pullonce.rollout.Rollout.Deployments:output_type -> pullonce.rollout.DeploymentsReply
-	22, // 45: pullonce.rollout.Rollout.RemoveCached:output_type -> pullonce.rollout.RemoveCachedReply
-	24, // 46: pullonce.rollout.Rollout.Unlink:output_type -> pullonce.rollout.UnlinkReply
-	28, // 47: pullonce.rollout.Rollout.Change:output_type -> pullonce.rollout.ChangeReply
-	16, // 48: pullonce.rollout.Rollout.ListHosted:output_type -> pullonce.rollout.ListHostedReply
-	30, // 49: pullonce.rollout.Rollout.Retain:output_type -> pullonce.rollout.RetainReply
-	32, // 50: pullonce.rollout.Rollout.Slot:output_type -> pullonce.rollout.SlotReply
-	34, // 51: pullonce.rollout.Rollout.Running:output_type -> pullonce.rollout.RunningReply
-	36, // [36:52] is the sub-list for method output_type
-	20, // [20:36] is the sub-list for method input_type
+	23, // 30: pullonce.rollout.Rollout.RemovalLog:input_type -> pullonce.rollout.RemovalLogRequest
+	25, // 31: pullonce.rollout.Rollout.Unlink:input_type -> pullonce.rollout.UnlinkRequest
+	29, // 32: pullonce.rollout.Rollout.Change:input_type -> pullonce.rollout.ChangeRequest
+	13, // 33: pullonce.rollout.Rollout.ListHosted:input_type -> pullonce.rollout.ListRequest
+	31, // 34: pullonce.rollout.Rollout.Retain:input_type -> pullonce.rollout.RetainRequest
+	33, // 35: pullonce.rollout.Rollout.Slot:input_type -> pullonce.rollout.SlotRequest
+	35, // 36: pullonce.rollout.Rollout.Running:input_type -> pullonce.rollout.RunningRequest
+	6,  // 37: pullonce.rollout.Rollout.Check:output_type -> pullonce.rollout.HostReply
+	6,  // 38: pullonce.rollout.Rollout.Progress:output_type -> pullonce.rollout.HostReply
+	8,  // 39: pullonce.rollout.Rollout.Sync:output_type -> pullonce.rollout.SyncReply
+	10, // 40: pullonce.rollout.Rollout.Resolve:output_type -> pullonce.rollout.ResolveReply
+	12, // 41: pullonce.rollout.Rollout.LastKnown:output_type -> pullonce.rollout.LastKnownReply
+	15, // 42: pullonce.rollout.Rollout.ListStored:output_type -> pullonce.rollout.ListStoredReply
+	15, // 43: pullonce.rollout.Rollout.ListTagged:output_type -> pullonce.rollout.ListStoredReply
+	20, // 44: pullonce.rollout.Rollout.Watch:output_type -> pullonce.rollout.WatchReply
+	18, // 45: pullonce.rollout.Rollout.Deployments:output_type -> pullonce.rollout.DeploymentsReply
+	22, // 46: pullonce.rollout.Rollout.RemoveCached:output_type -> pullonce.rollout.RemoveCachedReply
+	24, // 47: pullonce.rollout.Rollout.RemovalLog:output_type -> pullonce.rollout.RemovalLogReply
+	26, // 48: pullonce.rollout.Rollout.Unlink:output_type -> pullonce.rollout.UnlinkReply
+	30, // 49: pullonce.rollout.Rollout.Change:output_type -> pullonce.rollout.ChangeReply
+	16, // 50: pullonce.rollout.Rollout.ListHosted:output_type -> pullonce.rollout.ListHostedReply
+	32, // 51: pullonce.rollout.Rollout.Retain:output_type -> pullonce.rollout.RetainReply
+	34, // 52: pullonce.rollout.Rollout.Slot:output_type -> pullonce.rollout.SlotReply
+	36, // 53: pullonce.rollout.Rollout.Running:output_type -> pullonce.rollout.RunningReply
+	37, // [37:54] is the sub-list for method output_type
+	20, // [20:37] is the sub-list for method input_type
 	20, // [20:20] is the sub-list for extension type_name
 	20, // [20:20] is the sub-list for extension extendee
 	0,  // [0:20] is the sub-list for field type_name
@@ -2786,7 +2894,7 @@ func file_proto_rollout_rollout_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_proto_rollout_rollout_proto_rawDesc), len(file_proto_rollout_rollout_proto_rawDesc)),
 			NumEnums:      3,
-			NumMessages:   39,
+			NumMessages:   41,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -33,6 +33,7 @@ const (
 	Rollout_Watch_FullMethodName        = "/pullonce.rollout.Rollout/Watch"
 	Rollout_Deployments_FullMethodName  = "/pullonce.rollout.Rollout/Deployments"
 	Rollout_RemoveCached_FullMethodName = "/pullonce.rollout.Rollout/RemoveCached"
+	Rollout_RemovalLog_FullMethodName   = "/pullonce.rollout.Rollout/RemovalLog"
 	Rollout_Unlink_FullMethodName       = "/pullonce.rollout.Rollout/Unlink"
 	Rollout_Change_FullMethodName       = "/pullonce.rollout.Rollout/Change"
 	Rollout_ListHosted_FullMethodName   = "/pullonce.rollout.Rollout/ListHosted"
@@ -66,6 +67,8 @@ type RolloutClient interface {
 	Deployments(ctx context.Context, in *DeploymentsRequest, opts ...grpc.CallOption) (*DeploymentsReply, error)
 	// RemoveCached deletes an upstream image from the node's cache.
 	RemoveCached(ctx context.Context, in *RemoveCachedRequest, opts ...grpc.CallOption) (*RemoveCachedReply, error)
+	// RemovalLog returns one page of the removals that no longer fit in the plan. Only servers provide it.
+	RemovalLog(ctx context.Context, in *RemovalLogRequest, opts ...grpc.CallOption) (*RemovalLogReply, error)
 	// Unlink makes the node forget that hosted repositories had the given manifests and blobs.
 	Unlink(ctx context.Context, in *UnlinkRequest, opts ...grpc.CallOption) (*UnlinkReply, error)
 	// Change pins, warms, blocks, retags or removes images.
@@ -188,6 +191,16 @@ func (c *rolloutClient) RemoveCached(ctx context.Context, in *RemoveCachedReques
 	return out, nil
 }
 
+func (c *rolloutClient) RemovalLog(ctx context.Context, in *RemovalLogRequest, opts ...grpc.CallOption) (*RemovalLogReply, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(RemovalLogReply)
+	err := c.cc.Invoke(ctx, Rollout_RemovalLog_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *rolloutClient) Unlink(ctx context.Context, in *UnlinkRequest, opts ...grpc.CallOption) (*UnlinkReply, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(UnlinkReply)
@@ -273,6 +286,8 @@ type RolloutServer interface {
 	Deployments(context.Context, *DeploymentsRequest) (*DeploymentsReply, error)
 	// RemoveCached deletes an upstream image from the node's cache.
 	RemoveCached(context.Context, *RemoveCachedRequest) (*RemoveCachedReply, error)
+	// RemovalLog returns one page of the removals that no longer fit in the plan. Only servers provide it.
+	RemovalLog(context.Context, *RemovalLogRequest) (*RemovalLogReply, error)
 	// Unlink makes the node forget that hosted repositories had the given manifests and blobs.
 	Unlink(context.Context, *UnlinkRequest) (*UnlinkReply, error)
 	// Change pins, warms, blocks, retags or removes images.
@@ -324,6 +339,9 @@ func (UnimplementedRolloutServer) Deployments(context.Context, *DeploymentsReque
 }
 func (UnimplementedRolloutServer) RemoveCached(context.Context, *RemoveCachedRequest) (*RemoveCachedReply, error) {
 	return nil, status.Error(codes.Unimplemented, "method RemoveCached not implemented")
+}
+func (UnimplementedRolloutServer) RemovalLog(context.Context, *RemovalLogRequest) (*RemovalLogReply, error) {
+	return nil, status.Error(codes.Unimplemented, "method RemovalLog not implemented")
 }
 func (UnimplementedRolloutServer) Unlink(context.Context, *UnlinkRequest) (*UnlinkReply, error) {
 	return nil, status.Error(codes.Unimplemented, "method Unlink not implemented")
@@ -544,6 +562,24 @@ func _Rollout_RemoveCached_Handler(srv interface{}, ctx context.Context, dec fun
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Rollout_RemovalLog_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(RemovalLogRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(RolloutServer).RemovalLog(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Rollout_RemovalLog_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(RolloutServer).RemovalLog(ctx, req.(*RemovalLogRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _Rollout_Unlink_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(UnlinkRequest)
 	if err := dec(in); err != nil {
@@ -698,6 +734,10 @@ var Rollout_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "RemoveCached",
 			Handler:    _Rollout_RemoveCached_Handler,
+		},
+		{
+			MethodName: "RemovalLog",
+			Handler:    _Rollout_RemovalLog_Handler,
 		},
 		{
 			MethodName: "Unlink",

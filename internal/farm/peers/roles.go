@@ -96,6 +96,7 @@ var rules = map[string]Rule{
 	"/pullonce.rollout.Rollout/LastKnown":    anyToServer,
 	"/pullonce.rollout.Rollout/ListHosted":   anyToServer,
 	"/pullonce.rollout.Rollout/Deployments":  anyToServer,
+	"/pullonce.rollout.Rollout/RemovalLog":   anyToServer,
 	"/pullonce.rollout.Rollout/Slot":         anyToServer,
 	"/pullonce.rollout.Rollout/Running":      anyToServer,
 	"/pullonce.rollout.Rollout/Resolve":      serverToServer,

@@ -52,7 +52,7 @@ var (
 		"Transfer/Scatter", "Transfer/TakeOver", "Catalog/Hello", "Catalog/Query", "Catalog/Grant", "Relay/Pass",
 		"Unpack/Find", "Rollout/Progress", "Rollout/ListStored", "Rollout/Watch", "Rollout/ListTagged",
 		"Rollout/LastKnown", "Rollout/ListHosted", "Rollout/Slot", "Rollout/Running", "Replicas/ConfirmLoss",
-		"Rollout/Deployments",
+		"Rollout/Deployments", "Rollout/RemovalLog",
 	}
 	agentsMayHandle = []string{
 		"Peers/Ping", "Peers/PingBack", "Peers/Status", "Peers/Pulls", "Peers/PrivatePulls", "Peers/Forward",

@@ -2,6 +2,7 @@ package farmtest
 
 import (
 	"net/http"
+	"slices"
 	"sync"
 	"testing"
 	"time"
@@ -188,5 +189,38 @@ func TestRemoveRevokesImageOnDrainedHost(t *testing.T) {
 		if got := testfarm.RunImageCommand(t, f, imageapi.List, "", imageapi.Request{}).Images; len(got) > 0 {
 			t.Errorf("images after the host returned = %+v; want none", got)
 		}
+	})
+}
+
+// A host applies every removal that it has missed, including those that no longer fit in the plan (P6).
+func TestRemoveRevokesImageAfterLongAbsence(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 1})
+		image := testfarm.PutImage(t, f, 13320, testfarm.Web, "stable", 2048)
+		r := runningImage{f, t, f.Agents()[0], testfarm.WebImageRef(image), image}
+		testfarm.NoError(t, testfarm.PullImage(t.Context(), r.agent, testfarm.Web, "stable"))
+		testfarm.NoError(t, testfarm.PullImage(t.Context(), f.Nodes[0], testfarm.Web, "stable"))
+
+		// Each removal of this image takes more than 7 kB, so 20 of them fill the plan or one page of the log.
+		large := testfarm.PutImage(t, f, 13321, testfarm.Web, "large", slices.Repeat([]int64{2048}, 100)...)
+		testfarm.StatusOf(t, f.Nodes[0], http.MethodGet, testfarm.Web+"/manifests/large", testfarm.AcceptAll...)
+		fillPlan := func() {
+			for range 20 {
+				testfarm.RunImageCommand(t, f, imageapi.Remove, testfarm.WebImageRef(large).String(), imageapi.Request{})
+			}
+		}
+
+		r.agent.Stop()
+		time.Sleep(time.Minute)
+		r.makePrivate()
+		fillPlan()
+		testfarm.RunImageCommand(t, f, imageapi.Remove, r.index.String(), imageapi.Request{})
+		fillPlan()
+
+		time.Sleep(time.Minute)
+		r.agent.Start()
+		f.Settle()
+		time.Sleep(3 * time.Second)
+		r.wantRevoked("after the host returned")
 	})
 }
