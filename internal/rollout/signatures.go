@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"log/slog"
+	"slices"
 
 	"github.com/pullonce/pullonce/internal/farm/timing"
 	"github.com/pullonce/pullonce/internal/oci"
@@ -15,9 +16,10 @@ const (
 	maxSignatureBytes = 1 << 20 // including the manifest
 )
 
-// fetchSignatures fetches the cosign signatures of a task's image, which Podman and CRI-O may need to pull it. It skips
-// private images, which these engines do not pull through the farm, and imported and hosted images, whose signatures
-// are stored with them.
+// fetchSignatures fetches the cosign signatures of a task's image. Depending on the task's part, these are either the
+// signature tags, which Podman and CRI-O may need to pull the image, or the bundles of cosign 3. It skips private
+// images, which these engines do not pull through the farm, and imported and hosted images, whose signatures are stored
+// with them.
 func (wr *Warmer) fetchSignatures(ctx context.Context, t *task) error {
 	images := wr.deps.Images
 	repo := t.target.image.Repository
@@ -29,8 +31,12 @@ func (wr *Warmer) fetchSignatures(ctx context.Context, t *task) error {
 	// A warm-up job waits for the first attempt, so an unresponsive upstream must not delay it for long.
 	ctx, cancel := context.WithTimeout(ctx, timing.ReferrersWait)
 	defer cancel()
-	signatures, lookupErr := wr.findSignatures(t.target, func(subject oci.Digest) (oci.Digest, error) {
-		return images.Signature(ctx, repo, subject)
+	signatures, lookupErr := wr.findSignatures(t.target, func(subject oci.Digest) ([]oci.Digest, error) {
+		if t.target.part == bundlesPart {
+			return images.Bundles(ctx, repo, subject)
+		}
+		signature, err := images.Signature(ctx, repo, subject)
+		return []oci.Digest{signature}, err
 	})
 	if lookupErr != nil { // keep protecting the signatures that an earlier attempt found
 		signatures = append(signatures, wr.knownSignatures(t.target)...)
@@ -77,8 +83,8 @@ func (wr *Warmer) fetchSignatureBlobs(ctx context.Context, t *task, c content) e
 	return nil
 }
 
-// readSignature returns the manifest d and its blobs. Cosign never stores an index under a signature tag, so
-// readSignature does not follow an index's entries.
+// readSignature returns the manifest d and its blobs. Cosign never stores a signature as an index, so readSignature
+// does not follow an index's entries.
 func readSignature(read manifestReader, d oci.Digest) (content, error) {
 	c := content{sizes: map[oci.Digest]int64{}}
 	o, err := read.outline(d, nil)
@@ -94,7 +100,7 @@ func isSmallSignature(c content) bool {
 	return len(c.blobs) <= maxSignatureBlobs && total <= maxSignatureBytes
 }
 
-// storedSignatures lists the content of g's signatures, using only the tags and manifests that this node has cached.
+// storedSignatures lists the content of g's signatures, using only what this node has cached.
 func (wr *Warmer) storedSignatures(g target) content {
 	all := content{sizes: map[oci.Digest]int64{}}
 	for _, signature := range wr.knownSignatures(g) {
@@ -105,19 +111,22 @@ func (wr *Warmer) storedSignatures(g target) content {
 	return all
 }
 
-// knownSignatures is like findSignatures, but uses only the tags that this node has cached.
+// knownSignatures is like findSignatures, but uses only the tags and lists that this node has cached.
 func (wr *Warmer) knownSignatures(g target) []oci.Digest {
-	signatures, _ := wr.findSignatures(g, func(subject oci.Digest) (oci.Digest, error) {
+	signatures, _ := wr.findSignatures(g, func(subject oci.Digest) ([]oci.Digest, error) {
+		if g.part == bundlesPart {
+			return wr.deps.Images.KnownBundles(g.image.Repository, subject), nil
+		}
 		d, _ := wr.deps.Images.LastKnown(g.image.Repository, oci.SignatureTag(subject), false)
-		return d, nil
+		return []oci.Digest{d}, nil
 	})
 	return signatures
 }
 
 // findSignatures returns the signature manifests for g's image and, if it is an index, for each of g's platforms.
-// resolve returns the zero digest for a manifest that is not signed. On error, findSignatures returns partial results.
+// It skips any zero digests that resolve returns. On error, findSignatures returns partial results.
 func (wr *Warmer) findSignatures(
-	g target, resolve func(subject oci.Digest) (oci.Digest, error),
+	g target, resolve func(subject oci.Digest) ([]oci.Digest, error),
 ) (signatures []oci.Digest, _ error) {
 	_, raw, err := wr.deps.Store.Manifest(g.image.Digest)
 	if err != nil {
@@ -127,11 +136,9 @@ func (wr *Warmer) findSignatures(
 
 	var errs []error
 	for _, subject := range append([]oci.Digest{g.image.Digest}, platforms...) {
-		d, err := resolve(subject)
+		found, err := resolve(subject)
 		errs = append(errs, err)
-		if !d.IsZero() {
-			signatures = append(signatures, d)
-		}
+		signatures = append(signatures, slices.DeleteFunc(found, oci.Digest.IsZero)...)
 	}
 	return signatures, errors.Join(errs...)
 }

@@ -40,6 +40,7 @@ const (
 	mainPart         imagePart = ""
 	attestationsPart imagePart = "attestations"
 	signaturesPart   imagePart = "signatures"
+	bundlesPart      imagePart = "signature bundles"
 )
 
 func (g target) withPart(part imagePart) target {
@@ -48,6 +49,8 @@ func (g target) withPart(part imagePart) target {
 }
 
 func (g target) isArtifact() bool { return g.part != mainPart }
+
+func (g target) isSignature() bool { return g.part == signaturesPart || g.part == bundlesPart }
 
 // isKept reports whether this server stores g's layers on behalf of the farm.
 func (g target) isKept() bool { return g.layers && (g.pinned || g.running) }
@@ -110,7 +113,7 @@ func (t *task) artifactTargets() (targets []target) {
 	}
 	// Signatures require an upstream lookup, so only the nodes that store a warmed or pinned image's layers get them.
 	if t.target.layers && !t.target.running && len(c.sizes) > 0 {
-		targets = append(targets, t.target.withPart(signaturesPart))
+		targets = append(targets, t.target.withPart(signaturesPart), t.target.withPart(bundlesPart))
 	}
 	return targets
 }
@@ -162,7 +165,7 @@ func (wr *Warmer) attempt(ctx context.Context, t *task) bool {
 	switch t.target.part {
 	case attestationsPart:
 		fetch = wr.fetchAttestations
-	case signaturesPart:
+	case signaturesPart, bundlesPart:
 		fetch = wr.fetchSignatures
 	case mainPart:
 	}
@@ -199,9 +202,10 @@ func (wr *Warmer) fetchImage(ctx context.Context, t *task) error {
 	}
 
 	// On a slow link, the signatures can time out while they wait behind small layers in the download queue.
-	signatures := wr.currentTasks()[t.target.withPart(signaturesPart)]
-	if signatures != nil && signatures.state().err != nil {
-		wr.retryNow(signatures.target)
+	for _, g := range t.artifactTargets() {
+		if other := wr.currentTasks()[g]; g.isSignature() && other != nil && other.state().err != nil {
+			wr.retryNow(g)
+		}
 	}
 	return nil
 }

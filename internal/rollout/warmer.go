@@ -199,7 +199,7 @@ func (wr *Warmer) storedPart(g target) content {
 	switch g.part {
 	case attestationsPart:
 		roots, _ = findAttestations(read, g)
-	case signaturesPart:
+	case signaturesPart, bundlesPart:
 		return wr.storedSignatures(g)
 	case mainPart:
 	}
@@ -246,7 +246,7 @@ func (wr *Warmer) check(ctx context.Context, images []oci.Image, platforms []str
 
 		wr.deps.Images.RestorePublicAccess(ctx, image, maps.Keys(c.sizes)) // a finished task does not run again
 		maps.Copy(sizes, c.sizes)
-		for _, part := range []imagePart{mainPart, attestationsPart, signaturesPart} {
+		for _, part := range []imagePart{mainPart, attestationsPart, signaturesPart, bundlesPart} {
 			wr.retryNow(g.withPart(part))
 		}
 	}
@@ -258,7 +258,7 @@ func (wr *Warmer) retryNow(g target) {
 	if t := wr.currentTasks()[g]; t != nil {
 		t.update(func(s *taskState) {
 			s.err = nil
-			s.done = s.done && g.part != signaturesPart // the image may have been signed since the last attempt
+			s.done = s.done && !g.isSignature() // the image may have been signed since the last attempt
 		})
 		chans.Notify(t.retry)
 	}
