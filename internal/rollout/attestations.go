@@ -40,14 +40,13 @@ func (wr *Warmer) fetchAttestations(ctx context.Context, t *task) error {
 	return errors.Join(append(errs, wr.fetchArtifacts(ctx, t, source, manifests))...)
 }
 
-// findAttestations reads g's image index and returns the attestations for g's platforms.
+// findAttestations reads g's image index and returns the attestations for g's builds.
 func findAttestations(read manifestReader, g target) ([]oci.Digest, error) {
 	_, raw, err := read(g.image.Digest)
 	if err != nil {
 		return nil, err
 	}
-	chosen, _ := choosePlatforms(raw, g.platformList()) // the image's main task reports any error
-	found := attestationsOf(raw, chosen)
+	found := attestationsOf(raw, g.builds(raw))
 	return found[:min(len(found), maxAttestations)], nil
 }
 

@@ -183,26 +183,6 @@ func choosePlatforms(raw []byte, platforms []string) (chosen []oci.Digest, err e
 	return chosen, nil
 }
 
-// maxOtherBuilds limits the result of otherBuilds.
-const maxOtherBuilds = 8
-
-// otherBuilds parses raw as an index and returns the manifests that an engine on one of the platforms may prefer to the
-// chosen ones, such as a variant for a newer processor or a copy with zstd layers.
-func otherBuilds(raw []byte, platforms []string, chosen []oci.Digest) (others []oci.Digest) {
-	var index struct{ Manifests []indexEntry }
-	_ = json.Unmarshal(raw, &index) // choosePlatforms reports the error
-
-	for _, e := range index.Manifests {
-		isRequested := func(platform string) bool {
-			return strings.HasPrefix(platform+"/", e.Platform.OS+"/"+e.Platform.Architecture+"/")
-		}
-		if e.Platform != nil && slices.ContainsFunc(platforms, isRequested) && !slices.Contains(chosen, e.Digest) {
-			others = append(others, e.Digest)
-		}
-	}
-	return others[:min(len(others), maxOtherBuilds)]
-}
-
 // checkConfigPlatform parses raw as an image configuration, and returns errNoPlatform unless it matches every platform.
 // A configuration without a platform always matches.
 func checkConfigPlatform(raw []byte, platforms []string) error {

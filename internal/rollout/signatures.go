@@ -123,7 +123,7 @@ func (wr *Warmer) knownSignatures(g target) []oci.Digest {
 	return signatures
 }
 
-// findSignatures returns the signature manifests for g's image and, if it is an index, for each of g's platforms.
+// findSignatures returns the signature manifests for g's image and, if it is an index, for each of g's builds.
 // It skips any zero digests that resolve returns. On error, findSignatures returns partial results.
 func (wr *Warmer) findSignatures(
 	g target, resolve func(subject oci.Digest) ([]oci.Digest, error),
@@ -132,10 +132,13 @@ func (wr *Warmer) findSignatures(
 	if err != nil {
 		return nil, err
 	}
-	platforms, _ := choosePlatforms(raw, g.platformList()) // an image without an index has none
+	subjects := g.builds(raw)
+	if !g.otherBuilds {
+		subjects = slices.Insert(subjects, 0, g.image.Digest)
+	}
 
 	var errs []error
-	for _, subject := range append([]oci.Digest{g.image.Digest}, platforms...) {
+	for _, subject := range subjects {
 		found, err := resolve(subject)
 		errs = append(errs, err)
 		signatures = append(signatures, slices.DeleteFunc(found, oci.Digest.IsZero)...)

@@ -29,15 +29,18 @@ type target struct {
 	pinned    bool
 	running   bool // a container on some host is running the image
 	part      imagePart
+	// otherBuilds makes part refer to the builds that were not chosen for the platforms; see otherBuildTargets.
+	otherBuilds bool
 }
 
-// An imagePart selects an image's own content, or one kind of artifact that is attached to it. Only some engines need
-// the artifacts, and a registry or archive may lack them. Each part therefore has its own task, and a failure to fetch
-// artifacts neither fails a command nor raises an alarm.
+// An imagePart selects an image's own content, or one kind of artifact that is attached to it. Other builds count as
+// artifacts. Only some engines need the artifacts, and a registry or archive may lack them. Each part therefore has its
+// own task, and a failure to fetch artifacts neither fails a command nor raises an alarm.
 type imagePart string
 
 const (
 	mainPart         imagePart = ""
+	buildsPart       imagePart = "other builds"
 	attestationsPart imagePart = "attestations"
 	signaturesPart   imagePart = "signatures"
 	bundlesPart      imagePart = "signature bundles"
@@ -46,6 +49,12 @@ const (
 func (g target) withPart(part imagePart) target {
 	g.part = part
 	return g
+}
+
+// main returns the target for the image that g belongs to.
+func (g target) main() target {
+	g.otherBuilds = false
+	return g.withPart(mainPart)
 }
 
 func (g target) isArtifact() bool { return g.part != mainPart }
@@ -163,6 +172,8 @@ func (wr *Warmer) runTask(ctx context.Context, t *task) {
 func (wr *Warmer) attempt(ctx context.Context, t *task) bool {
 	fetch := wr.fetchImage
 	switch t.target.part {
+	case buildsPart:
+		fetch = wr.fetchOtherBuilds
 	case attestationsPart:
 		fetch = wr.fetchAttestations
 	case signaturesPart, bundlesPart:
@@ -202,7 +213,7 @@ func (wr *Warmer) fetchImage(ctx context.Context, t *task) error {
 	}
 
 	// On a slow link, the signatures can time out while they wait behind small layers in the download queue.
-	for _, g := range t.artifactTargets() {
+	for _, g := range append(t.artifactTargets(), wr.otherBuildTargets(t)...) {
 		if other := wr.currentTasks()[g]; g.isSignature() && other != nil && other.state().err != nil {
 			wr.retryNow(g)
 		}
@@ -238,7 +249,7 @@ func (wr *Warmer) fetchContent(ctx context.Context, t *task, c content) error {
 	if err := wr.reserve(t, c); err != nil {
 		return err
 	}
-	if wr.awaitsArtifacts(t) {
+	if wr.awaitsArtifacts(t) || len(c.otherBuilds) > 0 {
 		chans.Notify(wr.wake) // trigger creation of their tasks
 	}
 
@@ -248,7 +259,9 @@ func (wr *Warmer) fetchContent(ctx context.Context, t *task, c content) error {
 	if err := wr.fetchBlobs(ctx, t.target.image, c.blobs); err != nil {
 		return err
 	}
-	wr.deps.Warmed(t.target.image.Repository, c.blobs)
+	if !t.target.otherBuilds { // do not unpack layers that no engine may need
+		wr.deps.Warmed(t.target.image.Repository, c.blobs)
+	}
 	wr.deps.Images.ConfirmUpstreamLinks(ctx, t.target.image, c.blobs)
 	return nil
 }
@@ -353,6 +366,7 @@ func (wr *Warmer) reserve(t *task, c content) (err error) {
 	defer wr.updating.Unlock()
 
 	automatic := !t.target.pinned && wr.follower.latest().plan.isAutomatic(t.target.image) // includes running images
+	automatic = automatic || t.target.otherBuilds
 	capacity := wr.deps.Store.Capacity()
 	if automatic {
 		capacity /= 2
@@ -377,7 +391,8 @@ func (wr *Warmer) reserve(t *task, c content) (err error) {
 }
 
 // checkKeptSpace returns errNoSpace if keeping the wanted blobs would exceed Config.MaxKept. Hosted blobs and other
-// kept images count toward the limit. Running images may use only half of the space, to leave room for pins.
+// kept images count toward the limit. Running images and other builds may use only half of the space, to leave room
+// for pins.
 func (wr *Warmer) checkKeptSpace(g target, wanted map[oci.Digest]int64) error {
 	if wr.cfg.MaxKept == 0 {
 		return nil
@@ -392,7 +407,7 @@ func (wr *Warmer) checkKeptSpace(g target, wanted map[oci.Digest]int64) error {
 
 	free := wr.cfg.MaxKept - wr.deps.Store.Usage().HostedBytes
 	missing := int64(0)
-	if g.running {
+	if g.running || g.otherBuilds {
 		free /= 2
 	}
 	for _, size := range kept {

@@ -11,6 +11,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/pullonce/pullonce/internal/catalog"
 	"github.com/pullonce/pullonce/internal/farm/member"
 	"github.com/pullonce/pullonce/internal/imageapi"
 	"github.com/pullonce/pullonce/internal/oci"
@@ -102,10 +103,7 @@ func (wr *Warmer) serverTargets(p *imagePlan, self member.Member) []target {
 		}
 	}
 
-	all = slices.DeleteFunc(all, func(g target) bool { // hosted and imported blobs are already replicated
-		_, isImported := v.Manifest(wr.deps.Hosted.StorageOf(g.image.Repository).Path, g.image.Digest)
-		return isImported || wr.deps.Hosted.Hosts(g.image.Repository)
-	})
+	all = slices.DeleteFunc(all, func(g target) bool { return wr.isReplicated(v, g.image) })
 	if len(all) == 0 {
 		return nil
 	}
@@ -125,6 +123,12 @@ func (wr *Warmer) serverTargets(p *imagePlan, self member.Member) []target {
 	}
 
 	return all
+}
+
+// isReplicated reports whether image is hosted or imported, so that the servers already store its blobs.
+func (wr *Warmer) isReplicated(v catalog.View, image oci.Image) bool {
+	_, isImported := v.Manifest(wr.deps.Hosted.StorageOf(image.Repository).Path, image.Digest)
+	return isImported || wr.deps.Hosted.Hosts(image.Repository)
 }
 
 // keepers uses rendezvous hashing to choose n servers to store an image's layers.
@@ -163,7 +167,7 @@ func (wr *Warmer) update() map[target]*task {
 
 	for g := range wr.targets(wr.follower.latest().plan, wr.deps.Members.Self()) {
 		add(g)
-		for _, artifacts := range tasks[g].artifactTargets() {
+		for _, artifacts := range append(tasks[g].artifactTargets(), wr.otherBuildTargets(tasks[g])...) {
 			add(artifacts)
 		}
 	}
@@ -197,6 +201,8 @@ func (wr *Warmer) storedPart(g target) content {
 	read := wr.deps.Store.Manifest
 	roots := []oci.Digest{g.image.Digest}
 	switch g.part {
+	case buildsPart:
+		roots, _ = findOtherBuilds(read, g)
 	case attestationsPart:
 		roots, _ = findAttestations(read, g)
 	case signaturesPart, bundlesPart:
@@ -205,15 +211,6 @@ func (wr *Warmer) storedPart(g target) content {
 	}
 	c, _ := readManifests(read, roots, g.platformList())
 	return c
-}
-
-// findPulledBuilds records which other builds of a pinned image this node has stored. An engine may prefer such a
-// build, so the node protects it too. It fetches nothing, because a pin must not wait for a build that no host uses.
-func (wr *Warmer) findPulledBuilds(t *task) {
-	if others := t.state().content.otherBuilds; t.target.pinned && len(others) > 0 {
-		c, _ := readManifests(wr.deps.Store.PeekManifest, slices.Clone(others), t.target.platformList())
-		t.update(func(s *taskState) { s.pulledBuilds = c.sizes })
-	}
 }
 
 // currentTasks returns the tasks from the last update. The caller must not change the map.
@@ -246,8 +243,10 @@ func (wr *Warmer) check(ctx context.Context, images []oci.Image, platforms []str
 
 		wr.deps.Images.RestorePublicAccess(ctx, image, maps.Keys(c.sizes)) // a finished task does not run again
 		maps.Copy(sizes, c.sizes)
-		for _, part := range []imagePart{mainPart, attestationsPart, signaturesPart, bundlesPart} {
-			wr.retryNow(g.withPart(part))
+		for other := range wr.currentTasks() {
+			if other.main() == g {
+				wr.retryNow(other)
+			}
 		}
 	}
 
@@ -310,7 +309,8 @@ func (wr *Warmer) cacheState(image oci.Image) taskState {
 func (wr *Warmer) ImagesWithoutSpace() []imageapi.ImageWithoutSpace {
 	var images []imageapi.ImageWithoutSpace
 	for g, t := range wr.currentTasks() {
-		if err := t.state().err; g.isKept() && !g.isArtifact() && errors.Is(err, errNoSpace) {
+		hasLayers := g.part == mainPart || g.part == buildsPart
+		if err := t.state().err; g.isKept() && hasLayers && errors.Is(err, errNoSpace) {
 			images = append(images, imageapi.ImageWithoutSpace{
 				Digest: imageapi.ShortDigest(g.image),
 				Pinned: g.pinned,
@@ -322,6 +322,7 @@ func (wr *Warmer) ImagesWithoutSpace() []imageapi.ImageWithoutSpace {
 	slices.SortFunc(images, func(a, b imageapi.ImageWithoutSpace) int {
 		return cmp.Compare(fmt.Sprint(!a.Pinned, a), fmt.Sprint(!b.Pinned, b))
 	})
+	images = slices.CompactFunc(images, func(a, b imageapi.ImageWithoutSpace) bool { return a.Digest == b.Digest })
 	return images[:min(len(images), imageapi.MaxImagesWithoutSpace)]
 }
 

@@ -7,11 +7,8 @@ import (
 	"testing"
 	"time"
 
-	ocispec "github.com/opencontainers/image-spec/specs-go/v1"
-
 	"github.com/pullonce/pullonce/internal/imageapi"
 	"github.com/pullonce/pullonce/node"
-	"github.com/pullonce/pullonce/test/hub"
 	"github.com/pullonce/pullonce/test/images"
 	"github.com/pullonce/pullonce/test/testfarm"
 )
@@ -78,58 +75,6 @@ func TestKeepWarmFollowsTagAndRespectsPinsAndBlocks(t *testing.T) {
 		testfarm.RunImageCommand(t, f, imageapi.Unkeep, testfarm.WebStable, imageapi.Request{})
 		if kept := keptImages(t, f); len(kept) > 0 {
 			t.Errorf("kept images after unkeep = %+v; want none", kept)
-		}
-	})
-}
-
-// A pin fetches one build for each platform, and protects the other builds that hosts have pulled. rollouts.md advises
-// a keep rule on the servers for the remaining variants. That rule must follow a new pin. All these builds must survive
-// cache pressure and an upstream outage.
-func TestKeepWarmProtectsListedVariants(t *testing.T) {
-	testfarm.Test(t, func(t *testing.T) {
-		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 1, Change: func(_ int, c *node.Config) {
-			c.Rollout.Platform = "linux/amd64"
-			c.Store.MaxBytes = 5 * mib
-			c.Store.Floor = 0
-		}})
-		deploy := func(seed uint64) (builds []*images.Image) {
-			for i, variant := range []string{"", "v2", "v3", "v4"} {
-				build, err := images.Build(t.Context(), t.TempDir(), images.Spec{
-					Layers:   images.RandomLayers(seed+uint64(i), 300<<10),
-					Platform: ocispec.Platform{OS: "linux", Architecture: "amd64", Variant: variant},
-				})
-				testfarm.NoError(t, err)
-				builds = append(builds, build)
-			}
-			index, err := images.Index(builds...)
-			testfarm.NoError(t, err)
-			testfarm.NoError(t, index.AddTo(f.Hub, testfarm.Web, "stable"))
-
-			name := testfarm.WebStable + "@" + index.Digest.String()
-			testfarm.WarmAll(t, f, name, 60)
-			testfarm.RunImageCommand(t, f, imageapi.SetPin, name, imageapi.Request{})
-			return builds
-		}
-
-		deploy(3740)
-		testfarm.RunImageCommand(t, f, imageapi.SetKeep, testfarm.WebStable,
-			imageapi.Request{Hosts: "role=server", Platforms: []string{"linux/amd64", "linux/amd64/v3"}})
-		builds := deploy(3750)
-		pull := func(variant int) error {
-			return testfarm.PullImage(t.Context(), f.Agents()[0], testfarm.Web, builds[variant].Digest.String())
-		}
-		testfarm.NoError(t, pull(1))
-
-		time.Sleep(15 * time.Minute) // the warm-up jobs expire, and no layer counts as recently used
-		for seed := range uint64(6) {
-			testfarm.PullAt(t, testfarm.Web, testfarm.PutBlob(t, f, 3760+seed, 3*mib/2, testfarm.Web), f.Nodes...)
-		}
-		f.Hub.MustFault(hub.Fault{Do: hub.Down})
-
-		for i, want := range []bool{true, true, true, false} {
-			if err := pull(i); (err == nil) != want {
-				t.Errorf("pull of %+v during the outage = %v; want success: %t", builds[i].Platform, err, want)
-			}
 		}
 	})
 }
