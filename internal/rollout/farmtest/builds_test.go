@@ -26,12 +26,14 @@ type multiBuildImage struct {
 }
 
 func startMultiBuildImage(t *testing.T, v3Bytes int64) multiBuildImage {
-	m := multiBuildImage{t: t}
-	m.Farm = testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 1, Change: func(_ int, c *node.Config) {
-		c.Rollout.Platform = "linux/amd64"
-		c.Store.MaxBytes = 5 * mib
-		c.Store.Floor = 0
-	}})
+	m := multiBuildImage{
+		t: t,
+		Farm: testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 1, Change: func(_ int, c *node.Config) {
+			c.Rollout.Platform = "linux/amd64"
+			c.Store.MaxBytes = 5 * mib
+			c.Store.Floor = 0
+		}}),
+	}
 
 	build := func(seed uint64, size int64, architecture, variant string) *images.Image {
 		image, err := images.Build(t.Context(), t.TempDir(), images.Spec{
