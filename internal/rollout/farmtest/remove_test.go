@@ -204,9 +204,10 @@ func TestRemoveRevokesImageAfterLongAbsence(t *testing.T) {
 		// Each removal of this image takes more than 7 kB, so 20 of them fill the plan or one page of the log.
 		large := testfarm.PutImage(t, f, 13321, testfarm.Web, "large", slices.Repeat([]int64{2048}, 100)...)
 		testfarm.StatusOf(t, f.Nodes[0], http.MethodGet, testfarm.Web+"/manifests/large", testfarm.AcceptAll...)
+		name := testfarm.WebImageRef(large).String()
 		fillPlan := func() {
 			for range 20 {
-				testfarm.RunImageCommand(t, f, imageapi.Remove, testfarm.WebImageRef(large).String(), imageapi.Request{})
+				testfarm.RunImageCommand(t, f, imageapi.Remove, name, imageapi.Request{})
 			}
 		}
 
