@@ -115,6 +115,10 @@ func TestRecordRemovalMovesOldestToLog(t *testing.T) {
 			t.Errorf("removals in the plan = %v; want the last four, %v", got, want)
 		}
 
+		if catalog.View().Written() {
+			t.Error("Written() = true; want false, so that a farm that only caches can replace all of its servers")
+		}
+
 		var entries [][]byte
 		for s := range catalog.View().Settings(removalLogKeys, "") {
 			entries = append(entries, s.Value)

@@ -21,8 +21,8 @@ import (
 // needs to remember only the last position that it has applied.
 const (
 	// removalLogKeys is the prefix of the log's settings. The keys continue with the position, and each value is a
-	// loggedRemoval.
-	removalLogKeys = "removed/"
+	// loggedRemoval. Like events, they are below RunningKeys, so that no release marks the catalog as written.
+	removalLogKeys = state.RunningKeys + "~removed/"
 	// removalLogEndKey is the setting in the plan that holds the log's last position, as a JSON string. Earlier
 	// releases cannot decode it as a warm-up job and therefore ignore it.
 	removalLogEndKey = state.WarmKeys + "-removal-log"

@@ -258,7 +258,7 @@ func (v View) AttachedEvents() iter.Seq[Setting] {
 	}
 }
 
-// Running yields the settings with the prefix RunningKeys, without visiting the events, which sort last.
+// Running yields the settings with the prefix RunningKeys, but not the events or any keys that sort after them.
 func (v View) Running() iter.Seq[Setting] {
 	return func(yield func(Setting) bool) {
 		for s := range v.Settings(RunningKeys, "") {
