@@ -262,7 +262,9 @@ func TestFollowerStopLeavesSnapshotStreamToRaft(t *testing.T) {
 			Size:            100,
 		}
 		done := make(chan error, 1)
-		go func() { done <- f.leader.InstallSnapshot("follower", "follower", q, &raft.InstallSnapshotResponse{}, data) }()
+		go func() {
+			done <- f.leader.InstallSnapshot("follower", "follower", q, &raft.InstallSnapshotResponse{}, data)
+		}()
 		if _, err := io.WriteString(sender, "the first part"); err != nil {
 			t.Fatal(err)
 		}
