@@ -133,7 +133,8 @@ func (e *attackedEngine) testContainerdCoverage(t *testing.T) {
 func (e *attackedEngine) testReplacedContainerdConfig(t *testing.T) {
 	const config, restart = " /etc/containerd/config.toml", " && systemctl restart containerd"
 	const setup = "p2pctl setup containerd --reload-timeout 3m"
-	const replace = "containerd config default >" + config
+	// Unlike the real Docker Hub, the mock has a token service at a private address, which containerd would block.
+	const replace = "containerd config default | sed '/destination_policy/s/true/false/' >" + config
 	all := []string{publicHub, privateHub, publicGHCR, privateGHCR}
 	h := e.host
 	h.run(setup + " && p2pctl warm --pin " + e.addPublic(t, "docker.io").name)
