@@ -69,6 +69,7 @@ func TestSetupHandlesNonstandardDockerInstalls(t *testing.T) {
 
 			configure(fmt.Sprintf(`upstreams: {own.example: {url: "http://%s"}}`, registry))
 			u := f.addPublic(t, "plain.corp")
+			h.run("echo 127.0.0.1 localhost >>/etc/hosts") // the minimal test system lacks this line
 			name := "localhost:5000/own.example/" + u.repo + ":1"
 			h.run("docker pull " + name + " && docker rmi " + name + " && docker pull " + name)
 			u.checkDownloads(t, 1)
