@@ -190,7 +190,8 @@ func (l *loader) checkListeners() {
 // all IPv4 addresses.
 func overlap(a, b netip.Addr) bool {
 	includes := func(outer, inner netip.Addr) bool {
-		return outer == inner || outer.IsUnspecified() && (outer.Is6() || inner.Is4())
+		coversFamily := outer.Is6() || inner.Is4()
+		return outer == inner || (outer.IsUnspecified() && coversFamily)
 	}
 	a, b = a.Unmap(), b.Unmap()
 	return includes(a, b) || includes(b, a)
