@@ -5,6 +5,7 @@ package procfarm_test
 import (
 	"context"
 	"errors"
+	"slices"
 	"syscall"
 	"testing"
 
@@ -84,6 +85,7 @@ func TestSystemPullSurvivesNodeFailure(t *testing.T) {
 					victim = f.Nodes[1]
 				}
 			}
+			victimRanTrial := ranTrial(t, victim)
 			victim.Signal(c.signal)
 
 			for n, result := range pulls {
@@ -103,9 +105,11 @@ func TestSystemPullSurvivesNodeFailure(t *testing.T) {
 			}
 
 			// On an overloaded machine, the owner can be slow enough that its successor runs a short trial download.
+			// The upstream's counter then also includes data that was in flight when the trial ended.
 			limit := int64(size)
-			if ranTrial(t, f, victim) {
-				limit += size / 20
+			survivorRanTrial := func(n *procfarm.Node) bool { return n != victim && ranTrial(t, n) }
+			if victimRanTrial || slices.ContainsFunc(f.Nodes, survivorRanTrial) {
+				limit += size / 10
 			}
 			if got := h.Stats().BlobBytes; got < size || got > limit {
 				t.Errorf("upstream sent %d bytes; want %d to %d", got, size, limit)
@@ -114,23 +118,14 @@ func TestSystemPullSurvivesNodeFailure(t *testing.T) {
 	}
 }
 
-// ranTrial reports whether any node except the stopped one has started a speculative upstream download.
-func ranTrial(t *testing.T, f *procfarm.Farm, stopped *procfarm.Node) bool {
+// ranTrial reports whether a running node has started a speculative upstream download.
+func ranTrial(t *testing.T, n *procfarm.Node) bool {
 	t.Helper()
-	for _, n := range f.Nodes {
-		if n == stopped {
-			continue
-		}
-
-		metrics, err := n.Metrics(t.Context())
-		if err != nil {
-			t.Fatal(err)
-		}
-		if metrics["p2pd_transfer_trial_fetches_total"] > 0 {
-			return true
-		}
+	metrics, err := n.Metrics(t.Context())
+	if err != nil {
+		t.Fatal(err)
 	}
-	return false
+	return metrics["p2pd_transfer_trial_fetches_total"] > 0
 }
 
 // The node that downloads a blob from the upstream is paused, as during a virtual machine migration, while the other
