@@ -105,11 +105,10 @@ func TestSystemPullSurvivesNodeFailure(t *testing.T) {
 			}
 
 			// On an overloaded machine, the owner can be slow enough that its successor runs a short trial download.
-			// The upstream's counter then also includes data that was in flight when the trial ended.
 			limit := int64(size)
 			survivorRanTrial := func(n *procfarm.Node) bool { return n != victim && ranTrial(t, n) }
 			if victimRanTrial || slices.ContainsFunc(f.Nodes, survivorRanTrial) {
-				limit += size / 10
+				limit += size / 20
 			}
 			if got := h.Stats().BlobBytes; got < size || got > limit {
 				t.Errorf("upstream sent %d bytes; want %d to %d", got, size, limit)
