@@ -71,8 +71,7 @@ func (i dockerInfo) withHostsFile(e Engine, m Mirror, upstreams []string) []stri
 // "" if there is none.
 func (i dockerInfo) noHostsFileReason(e Engine, m Mirror, registry string) string {
 	own, _ := read(i.hosts(e).path(registry))
-	defaultFile, _ := read(filepath.Join(dockerHostsDir(e), defaultDir, hostsFile))
-	hasDefault := defaultFile.Exists && !isGuard(defaultFile.Text)
+	hasDefault := hasOwnDefaultFile(dockerHostsDir(e))
 
 	switch {
 	case i.isSnap():

@@ -81,9 +81,13 @@ func guardEntries(e Engine, info dockerInfo, m Mirror, trusted, insecure []strin
 
 // hasOwnDefaults reports whether the _default directory below root has settings that setup did not write.
 func hasOwnDefaults(root string) bool {
-	dir := filepath.Join(root, defaultDir)
-	file, _ := read(filepath.Join(dir, hostsFile))
-	return (file.Exists && !isGuard(file.Text)) || certificateSettings(dir) != ""
+	return hasOwnDefaultFile(root) || certificateSettings(filepath.Join(root, defaultDir)) != ""
+}
+
+// hasOwnDefaultFile reports whether the _default directory below root has a hosts.toml that is not a guard.
+func hasOwnDefaultFile(root string) bool {
+	file, _ := read(filepath.Join(root, defaultDir, hostsFile))
+	return file.Exists && !isGuard(file.Text)
 }
 
 // setGuards adds the changes that write a guard with the given entry into each directory, and that delete all other
