@@ -333,7 +333,7 @@ func (s *settings) keys() []Key { //nolint:funlen // a table
 		{
 			Path:  "backup.dir",
 			field: single(&n.BackupDir, "absolute path", optional(absolutePath)),
-			Help: "Directory to which the package's timer [backs up](offline.md#back-up-and-restore) the farm every " +
+			Help: "Directory to which a systemd timer [backs up](offline.md#back-up-and-restore) the farm every " +
 				"day. Its parent must exist. Agents ignore this key.",
 		},
 		{
