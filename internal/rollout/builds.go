@@ -1,9 +1,11 @@
 package rollout
 
 import (
+	"cmp"
 	"context"
 	"encoding/json"
 	"fmt"
+	"math"
 	"slices"
 	"strings"
 
@@ -40,6 +42,13 @@ func (g target) builds(raw []byte) []oci.Digest {
 	return chosen
 }
 
+// keptBuilds returns the target with which a server that keeps the layers of g's image fetches its other builds.
+func (g target) keptBuilds() target {
+	g.layers = true
+	g.otherBuilds = true
+	return g.withPart(buildsPart)
+}
+
 // otherBuildTargets returns the targets for the other builds of t's image and for their artifacts. A node cannot know
 // which build an engine will choose, so the servers that keep an image for outages store all of them.
 func (wr *Warmer) otherBuildTargets(t *task) []target {
@@ -67,19 +76,45 @@ func (wr *Warmer) otherBuildTargets(t *task) []target {
 // fetchOtherBuilds fetches the manifests and blobs of the other builds of a task's image.
 func (wr *Warmer) fetchOtherBuilds(ctx context.Context, t *task) error {
 	g := t.target
+	repo := g.image.Repository
+	if err := wr.awaitMainBuild(ctx, g); err != nil {
+		return err
+	}
 	if err := wr.allow(ctx, g); err != nil {
 		return err
 	}
 
-	builds, err := findOtherBuilds(wr.fetchedManifests(ctx, g.image.Repository), g)
+	builds, err := findOtherBuilds(wr.fetchedManifests(ctx, repo), g)
 	if err != nil {
 		return err
 	}
 
-	if err := wr.fetchArtifacts(ctx, t, g.image.Repository, builds); err != nil {
+	// Fetch the complete builds even if the registry lacks a layer of another build.
+	var incomplete error
+	builds = slices.DeleteFunc(builds, func(d oci.Digest) bool {
+		c, _ := readManifests(wr.fetchedManifests(ctx, repo), []oci.Digest{d}, nil) // fetchArtifacts reports errors
+		err := wr.correctSizes(ctx, repo, c)
+		if isFinal(err) {
+			incomplete = err
+		}
+		return isFinal(err)
+	})
+
+	if err := cmp.Or(wr.fetchArtifacts(ctx, t, repo, builds), incomplete); err != nil {
 		return fmt.Errorf("other builds for the same platform: %w", err)
 	}
 	return nil
+}
+
+// awaitMainBuild blocks until the task for g's image has made its first attempt, so that other builds do not share the
+// upstream link with a download that a command is waiting for.
+func (wr *Warmer) awaitMainBuild(ctx context.Context, g target) error {
+	hasTried := func() bool {
+		t := wr.currentTasks()[g.main()]
+		return t == nil || t.state().hasTried()
+	}
+	wr.changed.await(ctx, math.MaxInt64, hasTried)
+	return ctx.Err()
 }
 
 // findOtherBuilds reads g's image, including any nested indexes, and returns its other builds.

@@ -20,8 +20,8 @@
 //   - keepRuleSet (keepwarm.go) tracks the keep rules.
 //   - cache (cache.go) lists and removes the images on this node's disk.
 //   - Dispatcher (dispatcher.go) exchanges reports and orders with p2pengine.
-//   - Warmer (warmer.go, task.go, builds.go, attestations.go, signatures.go) fetches the plan's images and protects
-//     them from eviction.
+//   - Warmer (warmer.go, task.go, space.go, builds.go, attestations.go, signatures.go) fetches the plan's images and
+//     protects them from eviction.
 //   - Pins (pins.go) applies pins and blocks to client requests on behalf of the mirror.
 //   - follower (follower.go) holds this node's copy of the plan (plan.go).
 //

@@ -13,7 +13,6 @@ import (
 	"time"
 
 	"github.com/cenkalti/backoff/v5"
-	"github.com/dustin/go-humanize"
 	"golang.org/x/sync/errgroup"
 
 	"github.com/pullonce/pullonce/internal/oci"
@@ -35,7 +34,7 @@ type target struct {
 
 // An imagePart selects an image's own content, or one kind of artifact that is attached to it. Other builds count as
 // artifacts. Only some engines need the artifacts, and a registry or archive may lack them. Each part therefore has its
-// own task, and a failure to fetch artifacts neither fails a command nor raises an alarm.
+// own task, and a failure to fetch artifacts does not fail a command.
 type imagePart string
 
 const (
@@ -85,6 +84,8 @@ type taskState struct {
 
 	pulledBuilds map[oci.Digest]int64 // see Warmer.findPulledBuilds
 }
+
+func (s taskState) hasTried() bool { return s.done || s.err != nil }
 
 func newTask(g target, stored content) *task {
 	return &task{
@@ -236,11 +237,7 @@ func (wr *Warmer) fetchArtifacts(ctx context.Context, t *task, repo oci.Reposito
 func (wr *Warmer) awaitsArtifacts(t *task) bool {
 	return slices.ContainsFunc(t.artifactTargets(), func(g target) bool {
 		other := wr.currentTasks()[g]
-		if other == nil {
-			return true
-		}
-		s := other.state()
-		return !s.done && s.err == nil
+		return other == nil || !other.state().hasTried()
 	})
 }
 
@@ -355,117 +352,6 @@ func (wr *Warmer) checkStored(d oci.Digest) error {
 	if _, err := wr.deps.Store.Stat(d); err != nil {
 		return fmt.Errorf("cannot store the image because there is not enough space, or the disk is failing: %s",
 			wr.deps.Store.Usage().Alarm)
-	}
-	return nil
-}
-
-// reserve records c as t's content and protects it from eviction. It returns errNoSpace if the layers do not fit in the
-// cache.
-func (wr *Warmer) reserve(t *task, c content) (err error) {
-	wr.updating.Lock()
-	defer wr.updating.Unlock()
-
-	automatic := !t.target.pinned && wr.follower.latest().plan.isAutomatic(t.target.image) // includes running images
-	automatic = automatic || t.target.otherBuilds
-	capacity := wr.deps.Store.Capacity()
-	if automatic {
-		capacity /= 2
-	}
-
-	if t.target.layers {
-		err = wr.checkSpace(c.sizes, capacity)
-	}
-	if err == nil && t.target.isKept() {
-		err = wr.checkKeptSpace(t.target, c.sizes)
-	}
-	if err != nil && automatic {
-		c = content{} // don't protect the layers, even if clients pull them later
-	}
-
-	t.update(func(s *taskState) {
-		s.content = c
-		s.reserved = t.target.layers && err == nil
-	})
-	wr.protect()
-	return err
-}
-
-// checkKeptSpace returns errNoSpace if keeping the wanted blobs would exceed Config.MaxKept. Hosted blobs and other
-// kept images count toward the limit. Running images and other builds may use only half of the space, to leave room
-// for pins.
-func (wr *Warmer) checkKeptSpace(g target, wanted map[oci.Digest]int64) error {
-	if wr.cfg.MaxKept == 0 {
-		return nil
-	}
-
-	kept := map[oci.Digest]int64{}
-	for _, t := range wr.currentTasks() {
-		if s := t.state(); t.target.isKept() && s.reserved {
-			maps.Copy(kept, s.content.sizes)
-		}
-	}
-
-	free := wr.cfg.MaxKept - wr.deps.Store.Usage().HostedBytes
-	missing := int64(0)
-	if g.running || g.otherBuilds {
-		free /= 2
-	}
-	for _, size := range kept {
-		free -= size
-	}
-
-	for d, size := range wanted {
-		if _, isKept := kept[d]; !isKept {
-			missing += size
-		}
-	}
-
-	return checkFits(missing, free, "the hosted.max_size limit leaves only %s for images that are pinned or in use")
-}
-
-// checkSpace returns errNoSpace if the wanted blobs do not fit in capacity, after subtracting the space that existing
-// tasks use or have reserved. All sizes are in bytes.
-func (wr *Warmer) checkSpace(wanted map[oci.Digest]int64, capacity int64) error {
-	sizes := maps.Clone(wanted)
-	for _, t := range wr.currentTasks() {
-		s := t.state()
-		for d, size := range s.content.sizes {
-			if _, err := wr.deps.Store.Stat(d); err == nil || s.reserved {
-				sizes[d] = size
-			}
-		}
-		for d, size := range s.pulledBuilds {
-			if wr.isStored(d) {
-				sizes[d] = size
-			}
-		}
-	}
-
-	missing := int64(0)
-	free := capacity
-	for d, size := range sizes {
-		info, err := wr.deps.Store.Stat(d)
-		if _, isWanted := wanted[d]; isWanted && err != nil {
-			missing += size
-		} else if err != nil {
-			free -= size
-		} else if !info.Hosted {
-			free -= info.Size // use the actual size; the manifest is untrusted
-		}
-	}
-
-	return checkFits(missing, free,
-		"the cache has only %s left after counting pinned and warm images (see cache.max_size and cache.min_free)")
-}
-
-var errNoSpace = errors.New("not enough space")
-
-// checkFits returns errNoSpace if the missing bytes exceed the free bytes. limit is a format string that describes the
-// free space.
-func checkFits(missing, free int64, limit string) error {
-	if free = max(0, free); missing > free {
-		return fmt.Errorf("%w: the image needs another %s, but "+limit, errNoSpace, humanize.IBytes(uint64(missing)),
-			humanize.IBytes(uint64(free)))
 	}
 	return nil
 }

@@ -220,16 +220,6 @@ func (wr *Warmer) currentTasks() map[target]*task {
 	return wr.tasks
 }
 
-// protect tells the store which blobs it must not evict. The caller must hold wr.updating.
-func (wr *Warmer) protect() {
-	kept := map[oci.Digest]int64{}
-	for _, t := range wr.currentTasks() {
-		maps.Copy(kept, t.state().content.sizes)
-		maps.Copy(kept, t.state().pulledBuilds)
-	}
-	wr.deps.Store.Keep(kept)
-}
-
 // check verifies that this node can fetch the images' manifests and has space for their layers. It also triggers an
 // immediate retry of existing tasks for the images, in case the operator has fixed the cause of an earlier failure.
 func (wr *Warmer) check(ctx context.Context, images []oci.Image, platforms []string) error {
@@ -250,7 +240,7 @@ func (wr *Warmer) check(ctx context.Context, images []oci.Image, platforms []str
 		}
 	}
 
-	return wr.checkSpace(sizes, wr.deps.Store.Capacity())
+	return wr.checkSpace(target{}, sizes, wr.deps.Store.Capacity())
 }
 
 func (wr *Warmer) retryNow(g target) {
@@ -332,20 +322,30 @@ func (wr *Warmer) FetchAlarms() (alarms []string) {
 	p := wr.follower.latest().plan
 	for g, t := range wr.currentTasks() {
 		err := t.state().err
-		if err == nil || g.isArtifact() {
+		if err == nil {
 			continue
+		}
+
+		// A build that the registry lacks or denies cannot be pulled directly either.
+		lacksBuild := g.part == buildsPart && !isFinal(err) && !oci.IsRejection(err)
+		if g.isArtifact() && !lacksBuild {
+			continue
+		}
+		subject := "the"
+		if lacksBuild {
+			subject = "another build of the"
 		}
 
 		if g.pinned && !errors.Is(err, errNoSpace) { // ImagesWithoutSpace reports errNoSpace
 			alarms = append(alarms,
-				fmt.Sprintf("the pinned image %s cannot be fetched or stored", imageapi.ShortDigest(g.image)))
+				fmt.Sprintf("%s pinned image %s cannot be fetched or stored", subject, imageapi.ShortDigest(g.image)))
 		}
 
 		staysWarm := !g.pinned && !g.running && p.staysWarm(g.image)
 		if staysWarm && !errors.Is(err, errNoPlatform) { // the image may be meant for other platforms
 			alarms = append(alarms,
-				fmt.Sprintf("the image %s should be kept warm, but cannot be fetched or stored",
-					imageapi.ShortDigest(g.image)))
+				fmt.Sprintf("%s image %s should be kept warm, but cannot be fetched or stored",
+					subject, imageapi.ShortDigest(g.image)))
 		}
 	}
 

@@ -1,6 +1,7 @@
 package farmtest
 
 import (
+	"fmt"
 	"net/http"
 	"strings"
 	"testing"
@@ -153,5 +154,77 @@ func TestOtherBuildsUseAtMostHalfOfCache(t *testing.T) {
 		m.evictAndFail()
 		testfarm.NoError(t, m.pull(m.plain))
 		testfarm.NoError(t, m.pull(m.v3))
+	})
+}
+
+// Other builds must not take the space that another image needs for its main build.
+func TestOtherBuildsYieldToMainBuilds(t *testing.T) {
+	t.Parallel()
+	for _, command := range []imageapi.Command{imageapi.SetPin, imageapi.SetKeep} {
+		t.Run(fmt.Sprint(command), func(t *testing.T) {
+			testfarm.Test(t, func(t *testing.T) {
+				m := startMultiBuildImage(t, 3*mib/2)
+				m.run(command)
+				time.Sleep(15 * time.Minute)
+				if got := testfarm.UpstreamBytes(m.Farm, m.v3.Layers[0].Digest); got == 0 {
+					t.Fatal("upstream sent 0 bytes of the v3 build; want the whole build")
+				}
+
+				large := testfarm.PutImage(t, m.Farm, 3770, testfarm.Web, "large", 4*mib)
+				testfarm.WarmAll(t, m.Farm, testfarm.Web+":large", testfarm.Hour)
+				time.Sleep(5 * time.Minute)
+
+				m.Hub.MustFault(hub.Fault{Do: hub.Down})
+				testfarm.NoError(t, m.pull(large))
+				testfarm.NoError(t, m.pull(m.plain))
+			})
+		})
+	}
+}
+
+// Other builds would share the upstream link with the build that a command is waiting for.
+func TestOtherBuildsWaitForMainBuild(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		m := startMultiBuildImage(t, 300<<10)
+		testfarm.SlowDown(m.Farm, oci.MustDigest(m.plain.Layers[0].Digest.String()), 20<<10)
+		m.run(imageapi.SetKeep)
+
+		time.Sleep(5 * time.Second)
+		if got := testfarm.UpstreamBytes(m.Farm, m.v3.Layers[0].Digest); got != 0 {
+			t.Errorf("upstream sent %d bytes of the v3 build during the main download; want 0", got)
+		}
+
+		time.Sleep(time.Minute)
+		m.evictAndFail()
+		testfarm.NoError(t, m.pull(m.v3))
+	})
+}
+
+// A build that the registry lacks cannot be pulled directly either, so it raises no alarm and affects no other build.
+func TestOtherBuildsTolerateIncompleteBuild(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		m := startMultiBuildImage(t, 300<<10)
+		m.Hub.MustFault(hub.Fault{Ref: m.v3.Layers[0].Digest.String(), Do: hub.Status, Status: http.StatusNotFound})
+		m.run(imageapi.SetPin)
+		time.Sleep(time.Minute)
+
+		if got := m.Nodes[0].MustStatus().Alarms; len(got) > 0 {
+			t.Errorf("alarms = %v; want none", got)
+		}
+		m.evictAndFail()
+		testfarm.NoError(t, m.pull(m.zstd))
+	})
+}
+
+func TestOtherBuildsRaiseAlarmAfterFailure(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		m := startMultiBuildImage(t, 300<<10)
+		m.Hub.MustFault(hub.Fault{Ref: m.v3.Layers[0].Digest.String(), Do: hub.Status, Status: http.StatusBadGateway})
+		m.run(imageapi.SetKeep)
+		time.Sleep(5 * time.Minute)
+
+		if got := fmt.Sprint(m.Nodes[0].MustStatus().Alarms); !strings.Contains(got, "another build") {
+			t.Errorf("alarms = %s; want one about another build", got)
+		}
 	})
 }
