@@ -228,7 +228,10 @@ func (s upstreamBackend) referrers(ctx context.Context) (Page, error) {
 	if !isOutage(err) && !errors.Is(err, oci.ErrInconclusive) {
 		return page, err
 	}
-	if isOutage(err) && auth.CallerOf(ctx).CopiesReferrers {
+	if auth.CallerOf(ctx).CopiesReferrers {
+		if !isOutage(err) { // after a 404, the client would look for a referrers tag, and find none
+			err = fmt.Errorf("%w: %v", oci.ErrUnavailable, err) //nolint:errorlint // the cause must have no effect
+		}
 		return Page{}, err
 	}
 

@@ -231,25 +231,33 @@ func TestReferrersListIsEmptyOnlyDuringOutage(t *testing.T) {
 
 // With an empty list, these tools would copy the image without its signatures, and report success.
 func TestUnknownReferrersFailForCopyTools(t *testing.T) {
-	testfarm.Test(t, func(t *testing.T) {
-		f := testfarm.Start(t, testfarm.Options{Servers: 1})
-		subject := pushAttested(t, f).attestation.Digest.String()
-		testfarm.NoError(t, testfarm.PullImage(t.Context(), f.Nodes[0], testfarm.Web, subject))
-		f.Hub.MustFault(hub.Fault{Do: hub.Refuse})
+	t.Parallel()
+	for name, fault := range map[string]hub.Fault{
+		"outage": {Do: hub.Refuse},
+		"denial": {Do: hub.Status, Status: http.StatusForbidden},
+	} {
+		t.Run(name, func(t *testing.T) {
+			testfarm.Test(t, func(t *testing.T) {
+				f := testfarm.Start(t, testfarm.Options{Servers: 1})
+				subject := pushAttested(t, f).attestation.Digest.String()
+				testfarm.NoError(t, testfarm.PullImage(t.Context(), f.Nodes[0], testfarm.Web, subject))
+				f.Hub.MustFault(fault)
 
-		for client, want := range map[string]int{
-			"oras/1.3.0":                            http.StatusServiceUnavailable,
-			"regclient/regsync (v0.11.0)":           http.StatusServiceUnavailable,
-			"docker/29.8.1 containerd-client/2.2.0": http.StatusOK,
-			"cosign/v3.0.0 go-containerregistry":    http.StatusOK,
-		} {
-			r := f.Nodes[0].Request(t.Context(), http.MethodGet, testfarm.Web+"/referrers/"+subject,
-				"User-Agent", client)
-			if r.Status != want {
-				t.Errorf("GET referrers as %s = %d %s; want %d", client, r.Status, r.Body, want)
-			}
-		}
-	})
+				for client, want := range map[string]int{
+					"oras/1.3.0":                            http.StatusServiceUnavailable,
+					"regclient/regsync (v0.11.0)":           http.StatusServiceUnavailable,
+					"docker/29.8.1 containerd-client/2.2.0": http.StatusOK,
+					"cosign/v3.0.0 go-containerregistry":    http.StatusOK,
+				} {
+					r := f.Nodes[0].Request(t.Context(), http.MethodGet, testfarm.Web+"/referrers/"+subject,
+						"User-Agent", client)
+					if r.Status != want {
+						t.Errorf("GET referrers as %s = %d %s; want %d", client, r.Status, r.Body, want)
+					}
+				}
+			})
+		})
+	}
 }
 
 // During an outage, a client that may not read a manifest must not get even an empty referrers list for it (P6).
