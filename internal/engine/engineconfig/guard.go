@@ -19,8 +19,9 @@ import (
 // host.
 
 const (
-	guardHeader = copyHeader +
-		"# Docker ignores insecure-registries if this file lists a host. Run setup after you change that list.\n"
+	guardHeader  = copyHeader + guardComment
+	guardComment = "# Docker ignores insecure-registries if this file lists a host. " +
+		"Run setup after you change that list.\n"
 
 	// guardHost needs no DNS, and no program can listen on its port. Every request needs a capability that it lacks,
 	// but some versions of Docker try it for downloads anyway, and report its error if the registry fails too.

@@ -229,3 +229,14 @@ func TestGuardsListProxiedRegistryFirst(t *testing.T) {
 		})
 	}
 }
+
+// The operator follows a guard's first line, which says to remove that line to keep other changes.
+func TestGuardsCanBeAdoptedByOperator(t *testing.T) {
+	adopted := strings.TrimPrefix(guardHeader, copyHeader) + "skip_verify = false\n" + guardEntry
+	e := packagedDocker(t, map[string]string{"certs.d/_default/hosts.toml": adopted})
+	before := filesIn(t, e.Dir)
+	apply(t, e, hostedMirror)
+
+	checkFile(t, filepath.Join(dockerHostsDir(e), defaultDir, hostsFile), adopted)
+	checkStableAndReversible(t, e, hostedMirror, before)
+}

@@ -251,7 +251,8 @@ func (h hostsTree) shadowedSettings(registry, current string, m Mirror) (string,
 		}
 
 		if !isFromSetup(file.Text, m) {
-			text, err := withoutHosts(file.Text, m.hasURL)
+			// If the operator has adopted a guard, its comment would make the copy look like a guard.
+			text, err := withoutHosts(strings.ReplaceAll(file.Text, guardComment, ""), m.hasURL)
 			return withAbsolutePaths(text, dir), inFile(path, err)
 		}
 		if settings := certificateSettings(dir); settings != "" || !file.Exists {
