@@ -14,6 +14,7 @@ import (
 	"github.com/pullonce/pullonce/internal/auth"
 	"github.com/pullonce/pullonce/internal/farm/trust/token"
 	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/internal/support/hostnet"
 	"github.com/pullonce/pullonce/internal/support/textfile"
 	"github.com/pullonce/pullonce/node"
 )
@@ -173,7 +174,7 @@ func (l *loader) checkListeners() {
 		for _, earlier := range listeners[:i] {
 			a, err := netip.ParseAddrPort(earlier.value)
 			b, err2 := netip.ParseAddrPort(later.value)
-			if err != nil || err2 != nil || a.Port() == 0 || a.Port() != b.Port() || !overlap(a.Addr(), b.Addr()) {
+			if err != nil || err2 != nil || a.Port() == 0 || !overlap(a, b) {
 				continue
 			}
 
@@ -186,16 +187,8 @@ func (l *loader) checkListeners() {
 	}
 }
 
-// overlap reports whether listeners on a and b would conflict if they used the same port. The address [::] also covers
-// all IPv4 addresses.
-func overlap(a, b netip.Addr) bool {
-	includes := func(outer, inner netip.Addr) bool {
-		coversFamily := outer.Is6() || inner.Is4()
-		return outer == inner || (outer.IsUnspecified() && coversFamily)
-	}
-	a, b = a.Unmap(), b.Unmap()
-	return includes(a, b) || includes(b, a)
-}
+// overlap reports whether listeners on a and b would conflict.
+func overlap(a, b netip.AddrPort) bool { return hostnet.Covers(a, b) || hostnet.Covers(b, a) }
 
 // checkUpstreams validates each upstream's credentials and TLS files, and verifies that the default upstream exists.
 func (l *loader) checkUpstreams() {

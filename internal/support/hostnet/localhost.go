@@ -48,7 +48,7 @@ func Covers(bound, to netip.AddrPort) bool {
 	}
 	ip := bound.Addr().Unmap()
 	if ip == netip.IPv4Unspecified() {
-		return to.Addr().Is4()
+		return to.Addr().Unmap().Is4()
 	}
-	return ip == to.Addr() || ip == netip.IPv6Unspecified()
+	return ip == to.Addr().Unmap() || ip == netip.IPv6Unspecified()
 }
