@@ -42,9 +42,13 @@ func (c *Catalog) check(v View, action Action) error {
 // applyObserved applies a command from Catalog.Apply on the leader's replica r, subject to the Observer's Check and
 // Surround. It returns the same errors as replica.applyChecked.
 func (c *Catalog) applyObserved(ctx context.Context, r *replica, command Command) (Result, error) {
-	do, _ := state.Split(command.Do)
+	do, event := state.Split(command.Do)
 	if c.observer == nil || !isDeletion(do) {
-		return r.applyChecked(ctx, command, c.check)
+		result, err := r.applyChecked(ctx, command, c.check)
+		if err == nil && event != nil && isSetting(do) { // an operator's change, such as a new user
+			r.announceCommit(ctx)
+		}
+		return result, err
 	}
 
 	var rejection error
@@ -67,6 +71,22 @@ func (c *Catalog) applyObserved(ctx context.Context, r *replica, command Command
 		return Result{Err: rejection}, nil
 	}
 	return results[position], nil
+}
+
+// announceCommit tells the followers which entries are committed, which an idle leader does only after a delay. This
+// matters for users and permissions, which each server reads from its own replica. A failure leaves only that delay.
+func (r *replica) announceCommit(ctx context.Context) {
+	ctx, cancel := context.WithTimeout(ctx, r.cfg.Heartbeat)
+	defer cancel()
+	_, _ = r.await(ctx, r.raft.Barrier(r.cfg.Heartbeat))
+}
+
+func isSetting(action Action) bool {
+	switch action.(type) {
+	case SetSetting, SwapSetting:
+		return true
+	}
+	return false
 }
 
 func isDeletion(action Action) bool {

@@ -115,3 +115,23 @@ func TestNewAccountInheritsNoLastUse(t *testing.T) {
 		}
 	})
 }
+
+// Each server checks passwords against its own catalog replica, and a script logs in right after it adds the user.
+func TestNewUserCanLogInImmediately(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.Start(t, testfarm.Options{Servers: 3})
+		f.Settle()
+		testfarm.SetUser(t, f, f.Nodes[0], "first", "secret")
+
+		for _, n := range f.Nodes {
+			time.Sleep(time.Minute)
+			user := "user-" + n.Name()
+			testfarm.SetUser(t, f, n, user, "secret")
+			time.Sleep(20 * time.Millisecond) // the client starts
+
+			if got := testfarm.PushAs(t, n, user, "secret", "team/app"); got != http.StatusCreated {
+				t.Errorf("push at %s right after adding the user = %d; want 201", n.Name(), got)
+			}
+		}
+	})
+}
