@@ -18,7 +18,13 @@ type plainLogins struct {
 }
 
 // record notes a request. It keeps only a known product name, because any process can choose its User-Agent header.
+//
+// It ignores Docker, which retries any failed login in plain HTTP. The survey of the engines checks Docker's settings.
 func (p *plainLogins) record(userAgent string) {
+	if strings.HasPrefix(strings.ToLower(userAgent), "docker") {
+		return
+	}
+
 	client := "a client"
 	for product, name := range map[string]string{
 		"buildkit/":             "BuildKit",
@@ -45,6 +51,6 @@ func (p *plainLogins) notice(prefix string) string {
 	if p.client == "" || time.Since(p.at) > plainLoginMemory {
 		return ""
 	}
-	return p.client + " recently sent a password for " + prefix + " in plain HTTP, which DNS could divert: " +
+	return p.client + " recently sent a password for " + prefix + " in plain HTTP: " +
 		"give it the node's certificate as hosted.md describes"
 }
