@@ -71,9 +71,13 @@ func Open(ctx context.Context, dir string, notify func(reason string)) (*Dir, er
 // Create is like Open, but opens the directory for BackUp, and makes it private. It creates the directory, but not its
 // parent, which may be a missing mount. It rejects a directory with unrelated files.
 func Create(ctx context.Context, dir string, notify func(reason string)) (*Dir, error) {
+	parent := filepath.Dir(filepath.Clean(dir))
 	err := os.Mkdir(dir, 0o700)
+	if errors.Is(err, fs.ErrNotExist) {
+		return nil, fmt.Errorf("the directory %s does not exist: mount or create it", parent)
+	}
 	if err == nil {
-		err = atomicfile.SyncDir(filepath.Dir(filepath.Clean(dir)))
+		err = atomicfile.SyncDir(parent)
 	}
 	if err != nil && !errors.Is(err, fs.ErrExist) {
 		return nil, err

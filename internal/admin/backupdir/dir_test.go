@@ -3,6 +3,7 @@ package backupdir_test
 import (
 	"os"
 	"path/filepath"
+	"strings"
 	"testing"
 	"testing/fstest"
 
@@ -39,5 +40,14 @@ func TestCreateAcceptsOnlyItsOwnDirectory(t *testing.T) {
 				t.Errorf("Create() = %v; want success: %t", err, c.isAccepted)
 			}
 		})
+	}
+}
+
+func TestCreateExplainsMissingParent(t *testing.T) {
+	parent := filepath.Join(t.TempDir(), "mount")
+
+	_, err := backupdir.Create(t.Context(), filepath.Join(parent, "backups"), func(string) {})
+	if want := parent + " does not exist"; err == nil || !strings.Contains(err.Error(), want) {
+		t.Errorf("Create below a missing directory = %v; want an error containing %q", err, want)
 	}
 }
