@@ -396,7 +396,7 @@ func (a *app) checkSeeds(
 	case check.Unswitched && !tok.IsServer():
 		a.inform("no seed has the new server token yet, so this host will get its new certificate when a server has it")
 	case !check.Accepted && check.Other != "":
-		a.inform("no seed on another host has responded yet, so the node will keep trying: %s",
+		a.inform("the other hosts may not have joined yet, so the node will keep trying to reach them: %s",
 			strings.Join(addresses, ", "))
 	}
 	return check, nil
@@ -470,9 +470,13 @@ func (a *app) setUpEngines(ctx context.Context, engines []engineconfig.Engine, o
 		return errors.Join(failures...)
 	}
 
-	if o.p2pengine && !o.fastStart { // fast start already starts p2pengine along with containerd
-		return engineconfig.EnableP2pengine(ctx)
+	if !o.p2pengine || o.fastStart { // fast start already starts p2pengine along with containerd
+		return nil
 	}
+	if err := engineconfig.EnableP2pengine(ctx); err != nil {
+		return err
+	}
+	a.inform("p2pengine is enabled")
 	return nil
 }
 

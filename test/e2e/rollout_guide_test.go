@@ -50,11 +50,12 @@ func (f *engineFarm) newGuideRunner(web []*engineHost) *guideRunner {
 }
 
 // write creates a file in the working directory. It replaces "docker compose" with "docker-compose", because Debian
-// ships Compose only as a standalone program.
+// ships Compose only as a standalone program. The test already runs as root, so it omits sudo.
 func (r *guideRunner) write(name, text string) {
 	path := filepath.Join(r.dir, name)
 	r.must(os.MkdirAll(filepath.Dir(path), 0o755))
-	r.must(os.WriteFile(path, []byte(strings.ReplaceAll(text, "docker compose", "docker-compose")), 0o644))
+	text = strings.NewReplacer("sudo ", "", "docker compose", "docker-compose").Replace(text)
+	r.must(os.WriteFile(path, []byte(text), 0o644))
 }
 
 // run runs commands and checks that the output contains every string in want. If commands is a terminal transcript,
