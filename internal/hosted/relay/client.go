@@ -82,8 +82,8 @@ type Response struct {
 // Pass sends r to the server with the given ID, or to any server if the ID is empty. Errors from r.Body are returned
 // unchanged.
 //
-// Pass fails over to another server only if the request is safe to repeat, because the first server may have executed
-// it. For example, repeating a manifest PUT could undo a later push.
+// Once it has begun to send the request, Pass fails over to another server only if the request is safe to repeat,
+// because the first server may have executed it. For example, repeating a manifest PUT could undo a later push.
 func (c *Client) Pass(r *http.Request, server string) (*Response, error) {
 	servers := c.candidates(server)
 	if server != "" && len(servers) == 0 {
@@ -124,8 +124,8 @@ func (c *Client) Pass(r *http.Request, server string) (*Response, error) {
 			c.full.Store(m.ID)
 		}
 
-		mayRetry := hasBodyCopy && (isRetrySafe || isFull)
-		if !mayRetry {
+		mayRepeat := hasBodyCopy && (isRetrySafe || isFull)
+		if _, isUnsent := errors.AsType[unsentError](err); !isUnsent && !mayRepeat {
 			break
 		}
 	}
@@ -167,6 +167,11 @@ func (c *Client) candidates(only string) []member.Member {
 // A bodyError distinguishes a failure to read the client's body from a server failure.
 type bodyError struct{ error }
 
+// An unsentError reports a failure that occurred before any part of the request was sent or its body was read.
+type unsentError struct{ error }
+
+func (e unsentError) Unwrap() error { return e.error }
+
 func (c *Client) passTo(r *http.Request, to member.Member) (*Response, error) {
 	var reply *relaypb.PassReply
 	err := c.deps.Network.Watch(r.Context(), to, func(ctx context.Context) (err error) {
@@ -196,7 +201,7 @@ func (c *Client) passTo(r *http.Request, to member.Member) (*Response, error) {
 func (c *Client) exchange(ctx context.Context, r *http.Request, to member.Member) (*relaypb.PassReply, error) {
 	conn, err := c.deps.Conn(to.PeerAddr)
 	if err != nil {
-		return nil, err
+		return nil, unsentError{err}
 	}
 
 	ctx, cancel := context.WithCancel(ctx)
@@ -204,7 +209,7 @@ func (c *Client) exchange(ctx context.Context, r *http.Request, to member.Member
 
 	stream, err := relaypb.NewRelayClient(peerid.Bind(conn, to.ID)).Pass(ctx)
 	if err != nil {
-		return nil, err
+		return nil, unsentError{err}
 	}
 
 	err = stream.Send(&relaypb.PassRequest{Head: &relaypb.PassRequest_Head{

@@ -37,6 +37,11 @@ func (fakeNetwork) Watch(ctx context.Context, _ member.Member, call func(context
 // server that is down.
 func newClient(t *testing.T, near, far http.HandlerFunc) *relay.Client {
 	t.Helper()
+	return clientOf(startServers(t, near, far))
+}
+
+func startServers(t *testing.T, near, far http.HandlerFunc) fakeNetwork {
+	t.Helper()
 	conns := fakeNetwork{}
 	for id, handler := range map[string]http.HandlerFunc{"near": near, "far": far} {
 		if handler == nil {
@@ -57,7 +62,10 @@ func newClient(t *testing.T, near, far http.HandlerFunc) *relay.Client {
 		conns[id] = conn
 		t.Cleanup(func() { _ = conn.Close(); s.Stop() })
 	}
+	return conns
+}
 
+func clientOf(conns fakeNetwork) *relay.Client {
 	members := []member.Member{
 		{ID: "near", PeerAddr: "near", Zone: "a", Server: true, State: member.Active},
 		{ID: "far", PeerAddr: "far", Zone: "b", Server: true, State: member.Active},
@@ -118,6 +126,26 @@ func TestRelayFailsOverOnlyWhenSafe(t *testing.T) {
 			}
 			if err == nil && got.Server != c.want {
 				t.Errorf("%s: request was relayed to server %s; want %s", c.name, got.Server, c.want)
+			}
+		})
+	}
+}
+
+// A server that has just stopped still counts as reachable. It has received nothing, so any request can be repeated.
+func TestRelayFailsOverIfNothingWasSent(t *testing.T) {
+	for _, size := range []int{100, 1 << 20} {
+		synctest.Test(t, func(t *testing.T) {
+			conns := startServers(t, respondWith(http.StatusCreated), func(w http.ResponseWriter, r *http.Request) {
+				if got, err := io.ReadAll(r.Body); err != nil || len(got) != size {
+					t.Errorf("server read %d bytes, %v; want %d", len(got), err, size)
+				}
+				w.WriteHeader(http.StatusCreated)
+			})
+			_ = conns["near"].Close()
+
+			r := httptest.NewRequest(http.MethodPut, "/v2/", bytes.NewReader(make([]byte, size)))
+			if got, err := clientOf(conns).Pass(r, ""); err != nil || got.Server != "far" {
+				t.Errorf("PUT of %d bytes = %+v, %v; want a response from far", size, got, err)
 			}
 		})
 	}
