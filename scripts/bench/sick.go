@@ -78,7 +78,7 @@ func measureSickHosts(ctx context.Context, b *bench, r *result) error {
 		copies = max(copies, sick.UpstreamCopies)
 	}
 
-	r.add("Largest upstream download in these cases", "copies", copies)
+	r.add("Most copies downloaded from the upstream", "copies", copies)
 	return nil
 }
 
