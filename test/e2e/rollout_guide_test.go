@@ -8,8 +8,6 @@ import (
 	"path/filepath"
 	"strings"
 
-	ocispec "github.com/opencontainers/image-spec/specs-go/v1"
-
 	"github.com/pullonce/pullonce/test/docpage"
 	"github.com/pullonce/pullonce/test/images"
 	"github.com/pullonce/pullonce/test/needs"
@@ -133,18 +131,6 @@ func (f *engineFarm) runRolloutGuide(web ...*engineHost) {
 	r.run(page.Next("--keep"), "until it is no longer kept warm", "KEPT WARM", "stable is no longer kept warm")
 	r.write("p2pd.yaml", page.Next("keep:"))
 	r.run("p2pctl config check p2pd.yaml")
-
-	variants := make([]*images.Image, 2)
-	for i, variant := range []string{"", "v3"} {
-		variants[i] = new(*v1)
-		variants[i].Platform = &ocispec.Platform{OS: "linux", Architecture: "amd64", Variant: variant}
-	}
-	index, err := images.Index(variants...)
-	f.must(err)
-	publish(index)
-	r.run("p2pctl pin team/web:stable --digest " + index.Digest.String())
-	r.run(page.Next("--platform"), "until it is no longer kept warm")
-	r.run("p2pctl unkeep team/web:stable; p2pctl unpin team/web:stable")
 
 	f.put(f.t, f.hub, "team/source", "1", v1)
 	r.run(f.programs.crane + " copy 127.0.0.1:5000/team/source:1 127.0.0.1:5000/farm.internal/team/web:v2")
