@@ -87,17 +87,18 @@ func TestDoctorAcceptsRegistryAlias(t *testing.T) {
 	s.startDocker(programs)
 
 	s.run("p2pctl setup docker --reload-timeout 3m")
-	s.run("docker pull 127.0.0.1:5000/own.example/team/app:1")
-	s.until(`p2pctl doctor --image ""`, "pull its images as 127.0.0.1:5000/own.example/")
+	s.run("docker pull localhost:5000/own.example/team/app:1")
+	s.until(`p2pctl doctor --image ""`, "pull its images as localhost:5000/own.example/")
 }
 
-// If Docker uses the classic image store, setup creates a certs.d entry only for Docker Hub.
+// If Docker uses the classic image store, setup configures a mirror only for Docker Hub.
 func TestSetupMirrorsOnlyDockerHubWithClassicStore(t *testing.T) {
 	systemtest.OnlyLong(t, "TestSetupConfiguresAndRestoresDocker covers the classic image store")
 	t.Parallel()
 	s := newSetupShell(t, "docker", docker26+"/dockerd")
 	s.startDocker(docker26)
-	s.run("p2pctl setup docker --reload-timeout 3m; echo /etc/docker/certs.d/*", "^/etc/docker/certs.d/docker.io$",
+	s.run("p2pctl setup docker --reload-timeout 3m; cd /etc/docker/certs.d; echo *",
+		"^_default docker.io farm.internal farm.internal:5000$", // all but docker.io contain only guards
 		"^docker.io +only public images use the farm",
 		"and 10 more +all pulls bypass the farm")
 }
