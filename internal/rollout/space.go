@@ -57,8 +57,9 @@ func (wr *Warmer) protect() {
 	wr.deps.Store.Keep(kept)
 }
 
-// competitors returns the states of the tasks whose space is not available to g. Unless g is itself about other builds,
-// they omit the other builds of each image for which this node fetches them in advance.
+// competitors returns the states of the tasks whose space is not available to g. If g.otherBuilds is false, the result
+// excludes the other builds that this node fetches in advance, because g may use their space. The zero target stands
+// for any main build.
 func (wr *Warmer) competitors(g target) map[target]taskState {
 	tasks := wr.currentTasks()
 	states := map[target]taskState{}

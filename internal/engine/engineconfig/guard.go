@@ -91,8 +91,8 @@ func hasOwnDefaultFile(root string) bool {
 	return file.Exists && !isGuard(file.Text)
 }
 
-// setGuards adds the changes that write a guard with the given entry into each directory, and that delete all other
-// guards. It skips any directory that has another hosts.toml or that setup cannot write to.
+// setGuards adds changes that write a guard into each directory in entries and delete all other guards. It skips
+// directories that are not writable or whose hosts.toml is not a guard.
 func (l *changeList) setGuards(e Engine, entries map[string]string, trusted []string) error {
 	root := dockerHostsDir(e)
 	paths := hostsTree{configPath: root}.files()
