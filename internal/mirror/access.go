@@ -34,6 +34,7 @@ type accessControl struct {
 
 	permissions *auth.Permissions
 	secret      *auth.Secret                     // derives the keys for permissions
+	readable    *lru.Cache[readKey, struct{}]    // the tags and manifests that each credential may read
 	onlyPublic  *lru.Cache[oci.Repository, bool] // true if clients have pulled only public content
 	limited     *recent.Set[quota]               // see checkRetryPause
 
@@ -54,6 +55,7 @@ func newAccessControl(names *resolver) *accessControl {
 		upstreams:   names.upstreams,
 		permissions: auth.NewPermissions(maxPermissions),
 		secret:      auth.NewSecret(),
+		readable:    lru.New[readKey, struct{}](maxPermissions, 0),
 		onlyPublic:  lru.New[oci.Repository, bool](maxRepositories, 0),
 		limited:     recent.NewSet[quota](checkRetryPause),
 		denied:      lru.New[oci.Repository, error](maxRepositories, rejectionTTL),
@@ -137,7 +139,8 @@ func awaitRateLimit(ctx context.Context, err error, deadline time.Time) bool {
 //
 //   - Any client may read content that the farm has recorded as public or shared. lookUpOpen looks it up without client
 //     credentials.
-//   - A client whose credentials the upstream accepts for the repository may also read its private content.
+//   - A client whose credentials the upstream accepts for the repository may also read its private blobs and lists.
+//     The upstream must also accept them for each tag or manifest; see readKey.
 //   - A caller with a p2pengine grant needs no credentials of its own, because an operator requested the image.
 //
 // Only a grant or a successful logIn leads to a lookup withCredentials, which can return private content: directly for

@@ -14,8 +14,8 @@
 //	backend.go          follows pins and selects the backend: the upstream, hosted.go or imports.go
 //	upstreambackend.go  serves upstream content
 //
-// The upstream backend relies on two types that can be read independently. accessControl (access.go, permissions.go)
-// authorizes requests. It calls resolver, which looks up upstream metadata:
+// The upstream backend relies on two types that can be read independently. accessControl (access.go, permissions.go,
+// readable.go) authorizes requests. It calls resolver, which looks up upstream metadata:
 //
 //	lookup.go      gets an entry from the cache (package record) or a server; afterFailure handles errors
 //	resolve.go     queries the upstream on a server

@@ -39,13 +39,14 @@ func (a *accessControl) hasPermission(caller auth.Caller, repo oci.Repository) b
 // checkPermission returns nil if the upstream allows the caller's credentials to read k. Otherwise it returns the error
 // to send to the client. If the check resolves a manifest, it also returns the digest.
 //
-// While the upstream is unavailable, an expired permission remains valid for Upstream.AuthStaleTTL.
+// While the upstream is unavailable, a permission covers all of the repository's tags and manifests, and remains valid
+// for Upstream.AuthStaleTTL after it expires.
 func (a *accessControl) checkPermission(
 	ctx context.Context, caller auth.Caller, k cacheKey,
 ) (resolved oci.Digest, _ error) {
 	key := a.secret.KeyOf(caller.Authorization)
 	permission, fresh, _ := a.permissions.Get(key, k.Repo)
-	if !fresh {
+	if !fresh || (permission == auth.Granted && !a.isReadable(key, k)) {
 		defer a.names.extendForUpstream(ctx, k.Repo)()
 
 		waiting := ctx
@@ -91,7 +92,7 @@ type credentialCheck struct {
 	digest     oci.Digest // digest of the requested manifest, or zero
 }
 
-// requestPermission asks the upstream whether a credential may read k. The result is cached only if it applies to the
+// requestPermission asks the upstream whether a credential may read k. A rejection is cached only if it applies to the
 // whole repository.
 func (a *accessControl) requestPermission(
 	ctx context.Context, key auth.Key, credential auth.Credential, k cacheKey,
@@ -108,10 +109,13 @@ func (a *accessControl) requestPermission(
 	}
 
 	cfg := a.upstreams.config(k.Repo)
+	last, isFresh, _ := a.permissions.Get(key, k.Repo)
 	switch {
 	case permission == auth.Granted && result.Private:
+		a.markReadable(key, k.Repo, k.Ref)
 		a.permissions.Grant(key, k.Repo, cfg.AuthTTL, cfg.AuthStaleTTL)
 	case permission == auth.Granted: // the grant applies only to k, so do not cache it
+	case last == auth.Granted && isFresh: // the rejection applies only to k, and must not interrupt other pulls
 	case permission == auth.NotFound, k.IsList(): // the rejection may apply only to k
 		a.permissions.Forget(key, k.Repo)
 	default:

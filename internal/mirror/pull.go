@@ -287,5 +287,8 @@ func (m *Mirror) noReferrers() Page {
 
 func (m *Mirror) list(ctx context.Context, k cacheKey) (Page, error) {
 	e, err := m.access.authorized(ctx, k)
+	if err == nil {
+		m.access.markListed(ctx, k, e)
+	}
 	return Page{Raw: e.Body, LinkHeader: e.NextPage, Filtered: e.Filtered, Stale: e.IsStale()}, err
 }

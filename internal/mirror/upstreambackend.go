@@ -40,6 +40,7 @@ func (s upstreamBackend) manifest(ctx context.Context, headOnly bool) (Manifest,
 	byTag := s.Ref.Tag != ""
 	out := Manifest{MediaType: e.MediaType, Digest: e.Digest, Size: e.Size, Stale: byTag && e.IsStale()}
 	if headOnly && e.MediaType != "" {
+		s.m.access.markListed(ctx, s.cacheKey, e)
 		return out, nil
 	}
 
@@ -51,6 +52,7 @@ func (s upstreamBackend) manifest(ctx context.Context, headOnly bool) (Manifest,
 		}
 	}
 
+	s.m.access.markListed(ctx, s.cacheKey, e)
 	out.MediaType = e.MediaType
 	out.Raw = e.Body
 	out.Size = int64(len(e.Body))

@@ -21,9 +21,8 @@ var promises = []string{
 	"Durable: pushed blobs and manifests survive a farm-wide power failure and the loss of all but one replica, " +
 		"and their tags survive as long as a quorum does",
 	"Private: the cache denies access whenever the upstream would, unless the content was fetched without " +
-		"credentials or the operator allows sharing it. Permissions apply to a whole repository, so keep public " +
-		"and private images in separate repositories: in a partly public one, a token for the public part can gain " +
-		"the permission while anonymous requests get status 429, and a password whose access was revoked can keep it",
+		"credentials or the operator allows sharing it. A permission for a repository covers all of its layers, " +
+		"and during an outage also all of its tags",
 	"Same answer: all hosts resolve a pinned tag to the same digest, and do so for a hosted tag while a quorum " +
 		"is reachable",
 	"Mixed versions: nodes that run consecutive releases work together in one farm",

@@ -127,3 +127,44 @@ func TestDenialCoversAnonymousManifestDigests(t *testing.T) {
 		m.Want(http.StatusOK, "", byDigest, m.Agent) // fails if the manifest was recorded as private
 	})
 }
+
+// Some registries have rules for individual tags. A permission for the repository must not override them (P6).
+func TestPermissionDoesNotCoverDeniedTag(t *testing.T) {
+	inMirrorFarm(t, func(m mirrorFarm) {
+		m.restrict("alice", "bob")
+		m.Push("allowed", "allowed")
+		layer := m.PushBlob("allowed")
+		restricted := []string{"manifests/restricted", m.Push("restricted", "restricted")}
+		for _, object := range restricted {
+			m.Want(http.StatusOK, "alice", object, m.Nodes...)
+			m.Hub.MustFault(hub.Fault{Ref: path.Base(object), Do: hub.Status, Status: http.StatusUnauthorized})
+		}
+
+		token := "Bearer " + m.token("bob")
+		for _, n := range m.Nodes {
+			m.wantWithToken(http.StatusOK, token, "manifests/allowed", n)
+			for _, object := range restricted {
+				m.wantWithToken(http.StatusUnauthorized, token, object, n)
+			}
+
+			// The denials must not interrupt the pull of the allowed image.
+			m.wantWithToken(http.StatusOK, token, "manifests/allowed", n)
+			m.wantWithToken(http.StatusOK, token, layer, n)
+		}
+	})
+}
+
+// An unavailable upstream cannot apply its rules for individual tags, so the repository's permission applies.
+func TestPermissionCoversOtherTagsDuringOutage(t *testing.T) {
+	inMirrorFarm(t, func(m mirrorFarm) {
+		m.restrict("alice", "bob")
+		m.Push("first", "first")
+		m.Push("second", "second")
+		m.Want(http.StatusOK, "alice", "manifests/second", m.Agent)
+		token := "Bearer " + m.token("bob")
+		m.wantWithToken(http.StatusOK, token, "manifests/first", m.Agent)
+
+		m.Hub.MustFault(hub.Fault{Do: hub.Status, Status: http.StatusServiceUnavailable})
+		m.wantWithToken(http.StatusOK, token, "manifests/second", m.Agent)
+	})
+}
