@@ -171,9 +171,7 @@ RACE_PATTERNS := ./transfer $(addprefix ./transfer/,exchange ingest search track
 	$(addprefix ./internal/,auth/... blobstore/... farm/gossip farm/peers farm/trust/... mirror upstream)
 # The farm tests are slow under the race detector, so make race leaves them to make race-all.
 RACE_PACKAGES = $(filter-out %/farmtest,$(shell $(GO) list $(RACE_PATTERNS)))
-# Go 1.27 no longer needs -cpu 1 to keep concurrent timers in a synctest bubble from crashing the race detector. The
-# flag remains only because these targets are untested without it.
-RACE_TEST = $(GO_TEST) -race -cpu 1 -timeout 30m
+RACE_TEST = $(GO_TEST) -race -timeout 30m
 
 .PHONY: race
 race: ## test the packages with shared state, and one random day, under the race detector; needs a C compiler
