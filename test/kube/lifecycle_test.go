@@ -127,6 +127,7 @@ func (l lifecycle) allSteps() []step {
 		{"deploy with kubectl", l.deployWithKubectl},
 		{"install with persistent volume", l.installWithVolume},
 		{"restore from backup", l.restore},
+		{"back up with sidecar", l.backUpWithSidecar},
 	}
 }
 

@@ -82,9 +82,12 @@ func (l lifecycle) checkServerAffinity(t *testing.T) {
 	}
 }
 
+// serverP2pctl is the start of a shell command that runs p2pctl in the first server pod.
+const serverP2pctl = "kubectl -n pullonce exec -i pullonce-server-0 -- p2pctl "
+
 func (l lifecycle) backUp(t *testing.T) {
-	l.runFromGuide(t, ">catalog.backup")
-	l.runFromGuide(t, ">images.tar")
+	l.run(t, "sh", "-c", serverP2pctl+"catalog backup - >catalog.backup")
+	l.run(t, "sh", "-c", serverP2pctl+"image export --hosted --imported >images.tar")
 }
 
 // restore restores the catalog and the pushed images from the backup. It requires a new server with no data.
@@ -99,10 +102,24 @@ func (l lifecycle) restore(t *testing.T) {
 		})
 	}
 
-	if out := l.runFromGuide(t, "<catalog.backup"); !strings.Contains(out, "user builder") {
+	out := l.run(t, "sh", "-c", serverP2pctl+"catalog restore - <catalog.backup")
+	if !strings.Contains(out, "user builder") {
 		t.Errorf("p2pctl catalog restore printed %q; want it to list user builder", out)
 	}
-	if out := l.runFromGuide(t, "<images.tar"); !strings.Contains(out, "farm.internal/team/pushed") {
-		t.Errorf("p2pctl image import printed %q; want it to list farm.internal/team/pushed", out)
+
+	// The guide requires a short wait between the two commands.
+	l.awaitOutput(t, serverP2pctl+"image import - --repair <images.tar", "restored farm.internal/team/pushed")
+}
+
+// backUpWithSidecar enables the backup sidecar, and reads its backup with the guide's restore command. It requires a
+// single server that has the pushed image.
+func (l lifecycle) backUpWithSidecar(t *testing.T) {
+	l.run(t, "helm", "upgrade", "pullonce", absPath(t, chart), "--wait", "--reuse-values",
+		"--set", "backup.dir=/var/lib/backup")
+	l.awaitOutput(t, "kubectl logs pullonce-server-0 -c backup", "saved backup 1")
+
+	l.runFromGuide(t, "p2pctl restore /backup", "--verify")
+	if out := l.runFromGuide(t, "p2pctl restore /backup", "--list"); strings.Count(strings.TrimSpace(out), "\n") != 1 {
+		t.Errorf("p2pctl restore --list printed %q; want a header and one backup", out)
 	}
 }
