@@ -6,6 +6,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/test/hub"
 	"github.com/pullonce/pullonce/test/testfarm"
 )
@@ -166,5 +167,28 @@ func TestPermissionCoversOtherTagsDuringOutage(t *testing.T) {
 
 		m.Hub.MustFault(hub.Fault{Do: hub.Status, Status: http.StatusServiceUnavailable})
 		m.wantWithToken(http.StatusOK, token, "manifests/second", m.Agent)
+	})
+}
+
+// Docker 29 reads an image's referrers during a pull. Checking each of them could hit a rate limit and fail the pull.
+func TestPermissionCoversListedReferrers(t *testing.T) {
+	inMirrorFarm(t, func(m mirrorFarm) {
+		m.restrict("alice", "bob")
+		subject := oci.MustDigest(path.Base(m.Push("latest", "")))
+		referrer := testfarm.ManifestOf(m.T, oci.MediaTypeOCIManifest, map[string]any{
+			"config":  oci.Descriptor{MediaType: "a/b", Digest: oci.MustDigest(path.Base(m.PushBlob("{}"))), Size: 2},
+			"layers":  []any{},
+			"subject": oci.Descriptor{MediaType: oci.MediaTypeOCIManifest, Digest: subject, Size: 1},
+		})
+		_, err := m.Hub.PutManifest(testfarm.SecretRepo, referrer.Digest.String(), referrer.MediaType, referrer.Raw)
+		testfarm.NoError(m.T, err)
+		m.Want(http.StatusOK, "alice", "manifests/"+referrer.Digest.String(), m.Agent)
+
+		token := "Bearer " + m.token("bob")
+		m.wantWithToken(http.StatusOK, token, testfarm.MirrorTag, m.Agent)
+		m.wantWithToken(http.StatusOK, token, "referrers/"+subject.String(), m.Agent)
+
+		m.Hub.MustFault(hub.Fault{Do: hub.Status, Status: http.StatusTooManyRequests})
+		m.wantWithToken(http.StatusOK, token, "manifests/"+referrer.Digest.String(), m.Agent)
 	})
 }
