@@ -376,9 +376,11 @@ func (f *guideFarm) checkBuilder(docker guideClient) {
 	docker.write("app/Dockerfile", "FROM farm.internal:5000/team/app100:1\nCOPY Dockerfile /\n")
 
 	docker.run("cd app\n" + f.page.Take("buildx create"))
-	docker.run("docker buildx imagetools inspect farm.internal:5000/" + guideImage)
-	docker.run("SSL_CERT_FILE=/etc/pullonce/pullonce.crt docker manifest inspect farm.internal:5000/team/app100:1")
 	docker.run(docker.pull + "\ndocker buildx rm")
+
+	const trustNode = "SSL_CERT_FILE=/etc/pullonce/pullonce.crt "
+	docker.run(trustNode + "docker buildx imagetools inspect farm.internal:5000/" + guideImage)
+	docker.run(trustNode + "docker manifest inspect farm.internal:5000/team/app100:1")
 }
 
 // wantImageID returns a function that compares an image ID with want, ignoring the ID's "sha256:" prefix.
