@@ -30,7 +30,8 @@ func (a *accessControl) markReadable(credential auth.Key, repo oci.Repository, r
 }
 
 // markListed lets the caller in ctx read the manifests that the private entry e refers to, so that a pull needs only
-// one check. The caller must have been authorized to read k. A manifest never renews its own permission.
+// one check. The caller must have been authorized to read k. markListed does not mark k itself, because repeated reads
+// could then extend the permission indefinitely.
 func (a *accessControl) markListed(ctx context.Context, k cacheKey, e entry) {
 	caller := auth.CallerOf(ctx)
 	if a.upstreams.isOpen(k.Repo, e) || !a.hasPermission(caller, k.Repo) {
