@@ -17,8 +17,7 @@ import (
 const (
 	// listInterval is how often the worker lists the engine's tags while the pins are unchanged.
 	listInterval = time.Minute
-	// listTimeout limits that call. It is less than p2pengineapi.MaxWait, because the node considers p2pengine stopped
-	// if a report is late by that much.
+	// listTimeout limits that call. It leaves most of a round for moving tags, which a pin change waits for.
 	listTimeout = 8 * time.Second
 )
 

@@ -79,8 +79,12 @@ func newWorker(n node, connect func(context.Context) (driver, error), space spac
 
 // run reconciles until ctx is done, then waits for any in-flight pull to stop.
 func (w *worker) run(ctx context.Context) {
+	var report p2pengineapi.Report
 	for ctx.Err() == nil {
-		report := w.round(ctx)
+		stopHeartbeat := startHeartbeat(ctx, w.node, report)
+		report = w.round(ctx)
+		stopHeartbeat()
+
 		orders, err := w.exchange(ctx, report)
 		switch {
 		case err == nil:

@@ -54,6 +54,9 @@ type host struct {
 	lists   int                         // number of calls to listTags
 	onList  func(context.Context) error // may be nil
 	hidden  string                      // a name that listTags omits
+
+	reportedAt   time.Time
+	onContainers func(context.Context) error // may be nil
 }
 
 // startHost runs a worker for the duration of the test. The engine initially contains the given images.
@@ -112,6 +115,7 @@ func (h *host) advance(d time.Duration) {
 func (h *host) EngineOrders(ctx context.Context, r p2pengineapi.Report) (orders p2pengineapi.Orders, err error) {
 	h.locked(func() {
 		h.report = r
+		h.reportedAt = time.Now()
 		orders = h.orders
 		err = h.nodeErr
 	})
@@ -140,12 +144,18 @@ func (h *host) describe(context.Context, engineconfig.Mirror) (setup, error) {
 	return setup{}, nil
 }
 
-func (h *host) containers(context.Context) (running []container, _ error) {
+func (h *host) containers(ctx context.Context) (running []container, err error) {
+	var onContainers func(context.Context) error
 	h.locked(func() {
 		h.calls++
 		running = h.running
+		onContainers = h.onContainers
 	})
-	return running, nil
+
+	if onContainers != nil {
+		err = onContainers(ctx)
+	}
+	return running, err
 }
 
 func (h *host) listTags(ctx context.Context, _ []oci.Image) (names []string, _ error) {

@@ -3,8 +3,8 @@
 // Start with [Report] and [Orders]. p2pengine posts a Report to the node's Unix socket and receives Orders, the list of
 // images that the engine must have, in response. The request is a long poll: the node waits up to [MaxWait] for
 // Orders.Version to differ from Report.Version. If p2pengine's state changes in the meantime, it cancels the request
-// and posts again. Both messages carry the full state, so either program can restart at any time. All messages are
-// plain values.
+// and posts again. While it waits for a slow engine, it repeats its last Report. Both messages carry the full state, so
+// either program can restart at any time. All messages are plain values.
 package p2pengineapi
 
 import (
