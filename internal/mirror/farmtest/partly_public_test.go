@@ -6,6 +6,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/pullonce/pullonce/internal/imageapi"
 	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/test/hub"
 	"github.com/pullonce/pullonce/test/testfarm"
@@ -191,4 +192,25 @@ func TestPermissionCoversListedReferrers(t *testing.T) {
 		m.Hub.MustFault(hub.Fault{Do: hub.Status, Status: http.StatusTooManyRequests})
 		m.wantWithToken(http.StatusOK, token, "manifests/"+referrer.Digest.String(), m.Agent)
 	})
+}
+
+// A pinned tag is checked by its digest, because the upstream may have moved or deleted the tag. A permission for the
+// repository must not override the denial of that digest (P6).
+func TestPermissionDoesNotCoverDeniedPin(t *testing.T) {
+	inMirrorFarm(t, func(m mirrorFarm) {
+		m.SettleCatalog(m.Nodes...)
+		m.restrict("alice", "bob", testfarm.FarmUser)
+		m.Push("allowed", "allowed")
+		pinned := m.Push("pinned", "pinned")
+		testfarm.RunImageCommand(m.T, m.Farm, imageapi.SetPin, testfarm.SecretRepo+":pinned", imageapi.Request{})
+		m.Push("pinned", "moved")
+		m.Want(http.StatusOK, "alice", "manifests/pinned", m.Nodes...)
+		m.deny(pinned)
+
+		token := "Bearer " + m.token("bob")
+		for _, n := range m.Nodes {
+			m.wantWithToken(http.StatusOK, token, "manifests/allowed", n)
+			m.wantWithToken(http.StatusUnauthorized, token, "manifests/pinned", n)
+		}
+	}, testfarm.MirrorCredentials)
 }
