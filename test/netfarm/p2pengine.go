@@ -9,8 +9,12 @@ import (
 )
 
 // StartP2pengine runs the given p2pengine command against the host's node, and waits until p2pengine has detected the
-// container engine.
+// container engine and the node considers it connected. After a restart, the node may still have the previous report.
 func (h *Host) StartP2pengine(ctx context.Context, command ...string) (*process.Process, error) {
+	admin, err := h.Admin()
+	if err != nil {
+		return nil, err
+	}
 	p, err := h.Start(ctx, Spec{Name: "p2pengine", Args: append(command, "--socket", h.AdminSocket())})
 	if err != nil {
 		return nil, err
@@ -18,10 +22,16 @@ func (h *Host) StartP2pengine(ctx context.Context, command ...string) (*process.
 
 	ctx, cancel := context.WithTimeout(ctx, readyTimeout)
 	defer cancel()
-	return p, p.Poll(ctx, func(context.Context) error {
+	return p, p.Poll(ctx, func(ctx context.Context) error {
 		if log := p.Log(); !strings.Contains(log, "engine found") {
 			return errors.New("p2pengine has not detected a container engine; log: " + log)
 		}
-		return nil
+
+		// p2pengine sends its first report only after it has queried the engine. Until then, warm --engine fails.
+		status, err := admin.Node(ctx, requestTimeout)
+		if err == nil && status.Engine.Name == "" {
+			return errors.New("the node has not received a report from p2pengine")
+		}
+		return err
 	})
 }
