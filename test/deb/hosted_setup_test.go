@@ -20,6 +20,11 @@ const (
 	listEngineFiles = `find /etc/hosts /etc/docker /etc/containers /etc/containerd /etc/pullonce /etc/p2pd/*.pem \
 		\( -type f -exec sha256sum {} + \) -o -print 2>/dev/null | sort`
 
+	// listStableFiles is like listEngineFiles, but ignores the checksum that the refresh timer may add to Docker's undo
+	// record at any time.
+	listStableFiles = `{ ` + listEngineFiles + ` | grep -vF /etc/docker/pullonce-undo.json &&
+		grep -vF '"docker_files":' /etc/docker/pullonce-undo.json; }`
+
 	// imitateCloudInit makes each boot restore the current /etc/hosts.
 	imitateCloudInit = `cp /etc/hosts /root/hosts.template
 cat >/etc/systemd/system/cloud-init.service <<'END'
@@ -92,8 +97,8 @@ func TestJoinSetsUpHostedImages(t *testing.T) {
 			h.mustExit(0, "p2pctl status", "has never been backed up")
 			h.run("p2pctl backup /root/backups")
 			h.mustExit(0, "p2pctl status", "All is well")
-			h.mustPrint(listEngineFiles+" >/root/files && "+refreshNow+" && p2pctl setup --hosted", "0 files changed")
-			h.run(listEngineFiles + " | diff /root/files -")
+			h.mustPrint(listStableFiles+" >/root/files && "+refreshNow+" && p2pctl setup --hosted", "0 files changed")
+			h.run(listStableFiles + " | diff /root/files - >&2")
 		}},
 		{"status reports a login without TLS", func(*testing.T) {
 			h.run("curl -fsS -A oras/1 -u alice:long-secret http://farm.internal:5000/v2/")
