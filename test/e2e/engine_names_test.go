@@ -31,9 +31,11 @@ type namesFarm struct {
 }
 
 // p2pengine follows pins and protects running images under every name in the guides, and uses the host's platform (P7).
+//
+// This test is not parallel. Its five engines must each report many tags within p2pengine's timeout, which they miss if
+// they share two cores with the package's other farms.
 func TestEngineNamesAndPlatforms(t *testing.T) {
 	systemtest.OnlyLong(t, "the tests of p2pengine and the farm tests cover the names")
-	t.Parallel()
 	docker29 := systemtest.Tool("docker-29")
 	w := newWorldWithTimeout(t, 2*testLimit,
 		"podman", containerd2+"/containerd", docker26+"/dockerd", docker29+"/dockerd")
@@ -234,7 +236,7 @@ func (f namesFarm) checkMislabelledImage() {
 	f.must(err)
 	f.put(f.t, f.hub, "team/mislabelled", "stable", index)
 
-	f.runOnLeader("warm", name, "--engine", "--pin", "--wait", "100%", "--timeout", "1m")
+	f.runOnLeader("warm", name, "--engine", "--pin", "--wait", "100%")
 	image = new(*image)
 	image.Digest = index.Digest
 	f.wantStarts(image, name)
