@@ -32,8 +32,8 @@ type namesFarm struct {
 
 // p2pengine follows pins and protects running images under every name in the guides, and uses the host's platform (P7).
 //
-// This test is not parallel. Its five engines must each report many tags within p2pengine's timeout, which they miss if
-// they share two cores with the package's other farms.
+// This test does not run in parallel, because the load of other tests can make its five engines exceed p2pengine's
+// timeout.
 func TestEngineNamesAndPlatforms(t *testing.T) {
 	systemtest.OnlyLong(t, "the tests of p2pengine and the farm tests cover the names")
 	docker29 := systemtest.Tool("docker-29")

@@ -8,8 +8,9 @@ import (
 	"github.com/pullonce/pullonce/test/process"
 )
 
-// StartP2pengine runs the given p2pengine command against the host's node, and waits until p2pengine has detected the
-// container engine and the node considers it connected. After a restart, the node may still have the previous report.
+// StartP2pengine runs the given p2pengine command against the host's node. It waits until p2pengine has detected the
+// container engine and the node has received a report. If another p2pengine process ran on the host recently, that
+// report may come from the earlier process.
 func (h *Host) StartP2pengine(ctx context.Context, command ...string) (*process.Process, error) {
 	admin, err := h.Admin()
 	if err != nil {
